@@ -66,8 +66,8 @@ COMPILED = """
     daemon/replication/tree_group daemon/replication/unapplied daemon/replication/wire
     daemon/rrd/files daemon/rrd/writer
     daemon/status/cluster_log daemon/status/log_entry daemon/status/state daemon/status/values
-    daemon/storage/disk_health daemon/storage/lane daemon/storage/merge_jobs daemon/storage/pending
-    daemon/storage/schedule daemon/storage/writer
+    daemon/storage/checkpointer daemon/storage/disk_health daemon/storage/lane
+    daemon/storage/merge_jobs daemon/storage/pending daemon/storage/schedule daemon/storage/writer
     daemon/virtual_files
 """
 """The modules on the path of changes and published values, by their paths below pmxcfs/.

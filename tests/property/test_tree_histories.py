@@ -65,6 +65,16 @@ def places(guests):
     return {guest.vmid: (guest.node, guest.kind) for guest in guests}
 
 
+@given(st.lists(OPERATIONS | st.builds(Rename, PATHS, PATHS), max_size=25))
+def test_a_preview_changes_nothing_and_equals_what_is_applied(history):
+    memdb = a_memdb()
+    for operation in history:
+        before = list(memdb.tree.entries()), list(memdb.guests), memdb.counters.total
+        changes = memdb.preview(operation, 1, 50)
+        assert (list(memdb.tree.entries()), list(memdb.guests), memdb.counters.total) == before
+        assert changes == tuple(play(memdb, [operation], writer=1))
+
+
 @given(HISTORIES)
 def test_guest_list_matches_one_rebuilt_from_the_tree(history):
     memdb = a_memdb()

@@ -23,7 +23,6 @@ from pmxcfs.core.tree.entry import (
     Entry,
     EntryType,
     Inode,
-    inverse_of,
     is_lock_path,
     split,
 )
@@ -185,10 +184,23 @@ class Workspace:
         ``mtime`` becomes the root's mtime. ``stored`` is put into the tree as it is.
         """
         if stored is not None:
-            self.changes.append(Change(self.tree.put(stored), stored))
+            self.changes.append(Change(self._put(stored), stored))
         directory = EntryType.DIRECTORY
         root = Entry(ROOT_INODE, ROOT_INODE, self.version, self.writer, mtime, directory, b"")
-        self.changes.append(Change(self.tree.put(root), root))
+        self.changes.append(Change(self._put(root), root))
+
+    def _put(self, entry: Entry) -> Entry | None:
+        return self.tree.put(entry)
+
+
+class _DryWorkspace(Workspace):
+    """Only records the changes. That suffices, since no operation reads what it has changed."""
+
+    def remove(self, entry: Entry) -> None:
+        self.changes.append(Change(entry, None))
+
+    def _put(self, entry: Entry) -> Entry | None:
+        return self.tree.get(entry.inode)
 
 
 def create(work: Workspace, operation: Create) -> int:
@@ -472,6 +484,7 @@ class Memdb:
         self.guests = GuestList()
         self.locks = LockTable()
         self.counters = ChangeCounters()
+        self._unused_counters = ChangeCounters()
         self.replace(tree, now_s)
 
     def apply(self, operation: Operation, writer: int, time: int, now_s: int) -> Outcome:
@@ -505,10 +518,9 @@ class Memdb:
         if isinstance(operation, Rename):
             paths.append(operation.target)
         guests = self.guests.excerpt(paths)
-        self._work = Workspace(self.tree, guests, LockTable(), ChangeCounters())
+        self._work = _DryWorkspace(self.tree, guests, LockTable(), self._unused_counters)
         changes = self.apply(operation, writer, now_s, now_s).changes
         self._work = work
-        self.tree.redo(inverse_of(changes))
         return changes
 
     def replace(self, tree: Tree, now_s: int) -> None:

@@ -321,7 +321,7 @@ def _database(components: Components) -> Families:
     yield histogram(
         "pmxcfs_database_checkpoint_duration_seconds",
         "Time to checkpoint the changes in the write-ahead log into config.db.",
-        storage.durations,
+        storage.checkpointer.durations,
     )
     yield Counter(
         "pmxcfs_database_log_written_bytes",

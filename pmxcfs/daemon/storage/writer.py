@@ -1,8 +1,10 @@
 """The write path: passes the pending changes from the event loop to the disk.
 
 ``commit`` never waits for the disk. One loop commits what is pending, when ``schedule.py`` says so.
-A second loop does the work that syncs, so that no commit queues behind it: checkpoints and merge
-bases. All code here runs in the event loop, except for the calls that are passed to a thread.
+A second loop does the work that syncs, so that no commit queues behind it: checkpoints
+(``checkpointer.py``) and merge bases (``merge_jobs.py``). All code here runs in the event loop,
+except for the calls that are passed to a thread (``lane.py``).
+
 The first loop is no trio task, so it can only wait for what ``run_directly`` lists. The same
 holds for the methods that ``node/save_queue.py`` awaits.
 """
@@ -17,7 +19,6 @@ import trio
 from pmxcfs.core.errors import FullDiskError, StorageError, TemporaryStorageError
 from pmxcfs.core.log import get_logger
 from pmxcfs.core.storage.backlog import Backlog
-from pmxcfs.core.storage.checkpoints import InterruptedCheckpointError
 from pmxcfs.core.storage.database import Database
 from pmxcfs.core.storage.effects import (
     Commit,
@@ -33,6 +34,7 @@ from pmxcfs.core.tree.entry import Change
 from pmxcfs.daemon.loop.coroutines import FairLock, Future
 from pmxcfs.daemon.loop.event_loop import Alarm, run_directly
 from pmxcfs.daemon.process.counters import Durations
+from pmxcfs.daemon.storage.checkpointer import Checkpointer
 from pmxcfs.daemon.storage.disk_health import STALLED_S, DiskProgress
 from pmxcfs.daemon.storage.lane import Lane
 from pmxcfs.daemon.storage.merge_jobs import MergeJobs
@@ -65,7 +67,6 @@ class Writer:
         may_sync_at_stop: whether ``stop`` syncs. Otherwise it leaves the files as a kill would.
         may_defer: returns whether locks and HA's status may wait for a later commit.
         commit_durations: how long it took to spool each batch of changes, or to store it ahead.
-        durations: how long each checkpoint took.
     """
 
     def __init__(
@@ -85,7 +86,6 @@ class Writer:
         self.may_sync_at_stop = True
         self.may_defer: Callable[[], bool] = lambda: True
         self.commit_durations = Durations()
-        self.durations = Durations()
         self.merge_jobs = MergeJobs()
         self._kept_trees = kept_trees
         kept_trees.past.wait_s = PAST_WAIT_S
@@ -97,6 +97,9 @@ class Writer:
         self._needs_spool = True
         self._database_lane = Lane(progress)
         self._sync_lane = Lane(progress)
+        self.checkpointer = Checkpointer(
+            database, pending, self._schedule, (self._database_lane, self._sync_lane), monotonic
+        )
         self._waiters: list[Future[None]] = []
         self._has_tried = trio.Event()
         self._is_running = self._has_ended = False
@@ -147,7 +150,7 @@ class Writer:
         progress = self.progress
         if progress.trouble is not None:
             return progress.behind_s
-        return progress.silent_s if self._is_checkpoint_urgent else self._database_lane.silent_s
+        return progress.silent_s if self.checkpointer.is_urgent else self._database_lane.silent_s
 
     def has_room(self, size_bytes: int) -> bool:
         """Whether the database works, and its log has blocks for all that is pending and this."""
@@ -251,7 +254,7 @@ class Writer:
         is_behind = progress.trouble is not None or self.awaited > progress.stored
         if is_behind or self.merge_jobs.unsaved_trees:
             await self.flush()
-        while self._is_checkpoint_urgent:
+        while self.checkpointer.is_urgent:
             await self._wait_for_progress()
 
     async def store_ahead(self, changes: tuple[Change, ...], room_bytes: int = 0) -> bool:
@@ -386,7 +389,7 @@ class Writer:
             try:
                 await self._commit_all()
                 await call(self.database.mark_as_closed)
-                await self._empty_log()
+                await self.checkpointer.empty_log()
             except TemporaryStorageError:
                 if self.pending_bytes or self.merge_jobs.unsaved_trees:
                     raise
@@ -503,10 +506,6 @@ class Writer:
     # The work that syncs.
 
     @property
-    def _is_checkpoint_urgent(self) -> bool:
-        return self._schedule.is_checkpoint_urgent(self.database.connection.log_bytes)
-
-    @property
     def _has_merge_base_job(self) -> bool:
         """A kept tree precedes the next commit, so the other loop does all jobs up to it."""
         return bool(self.merge_jobs.queue) and not self.merge_jobs.unsaved_trees
@@ -514,7 +513,7 @@ class Writer:
     def _maintenance_due_s(self) -> float | None:
         if self._has_merge_base_job or not self._is_running:
             return AT_ONCE
-        return self._schedule.checkpoint_due_s(self.database.connection.log_bytes)
+        return self.checkpointer.due_s
 
     async def _maintain(self) -> None:
         if self._has_merge_base_job:
@@ -529,34 +528,12 @@ class Writer:
     async def _try_checkpoint(self) -> None:
         if self._schedule.is_first_try:  # the file shall have the deferred changes too
             batch = self.request_commit()
-            while self.progress.stored < batch and not self._is_checkpoint_urgent:
+            while self.progress.stored < batch and not self.checkpointer.is_urgent:
                 if self._failure is not None or self.progress.trouble is not None:
                     return
                 await self._wait_for_change()
-        try:
-            await self._checkpoint()
-        except TemporaryStorageError as error:  # the WAL has the changes
-            is_interrupted = isinstance(error, InterruptedCheckpointError)
-            self._schedule.postpone_checkpoint(monotonic(), is_interrupted=is_interrupted)
+        await self.checkpointer.attempt(self._wake)
         self._has_tried.set()
-
-    async def _checkpoint(self) -> None:
-        began_ns = perf_counter_ns()
-        await self._empty_log()
-        if self.pending.sealed:
-            raise InterruptedCheckpointError("a commit has yet to be retried")
-        self._schedule.note_checkpoint()
-        self._wake()
-        await self._sync_lane.call(self.database.checkpoints.sync)
-        self.durations.note(perf_counter_ns() - began_ns)
-
-    async def _empty_log(self) -> None:
-        checkpoints = self.database.checkpoints
-        await self._database_lane.call_with_lock(checkpoints.begin)
-        await self._sync_lane.call(checkpoints.sync)
-        await self._database_lane.call_with_lock(checkpoints.copy_log)
-        await self._sync_lane.call(checkpoints.sync)
-        await self._database_lane.call_with_lock(checkpoints.end)
 
 
 def _delay_s(due_s: float | None) -> float:
