@@ -139,6 +139,13 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has a kept tree with unmerged changes: run pmxcfs-ctl merge there"
+      # The nightly backup has found [damage](../troubleshooting.md#find-damaged-files). `pmxcfs-ctl explain` prints the repair,
+      # and the next backup ends the alert.
+      - alert: PmxcfsDamagedFiles
+        expr: pmxcfs_damaged_units > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "the backup of {{ $labels.instance }} found {{ $value }} damaged guests, entries or files: run pmxcfs-ctl explain there"
       # Delete what does not belong in `/etc/pve`. See the [limits](../guarantees.md#limits).
       - alert: PmxcfsTreeNearlyFull
         expr: pmxcfs_tree_content_bytes / pmxcfs_tree_content_limit_bytes > 0.8 or pmxcfs_tree_entries / pmxcfs_tree_entries_limit > 0.8

@@ -10,7 +10,7 @@ from pmxcfs.core.advice import Advice
 from pmxcfs.core.control.node_report import NodeReport, NodeView
 from pmxcfs.core.corosync.statistics import Statistics
 from pmxcfs.tools.explain.explain import Findings
-from pmxcfs.tools.explain.facts import CorosyncState
+from pmxcfs.tools.explain.facts import CorosyncState, DamagedUnit
 from reference.markdown import Blocks, anchor, terms
 from reference.source import description, fields
 
@@ -39,14 +39,15 @@ def page() -> Blocks:
     yield "## Explain"
     yield "`pmxcfs-ctl explain --json` prints `writable`, and three lists of findings:"
     yield terms((f"`{name}`", field.about) for name, field in fields(Findings).items())
-    yield "With the C daemon, `unchecked` lists what could not be checked."
-    yield "At most one finding has a next step. Each has these keys:"
+    yield "`unchecked` lists what could not be checked, and `damage` the [damaged units](#damage)."
+    yield "Apart from damaged files, at most one finding has a next step. Each has these keys:"
     yield terms((f"`{key}`", FINDING_KEYS[key]) for key in Advice("", "").as_json())
     yield (
         "If the daemon does not respond, the output has a finding as `error`, with a code such "
         "as `not-running`, `hangs`, `no-socket` or `not-allowed`. It then lacks `writable` and "
         "`concerns`, and can lack the other lists too."
     )
+    yield from _section("damage", DamagedUnit)
     yield "## Status"
     yield (
         "`pmxcfs-ctl status --json` prints `status`, [`corosync`](#corosync), "

@@ -42,6 +42,7 @@ _FIXES: Final = (
     r"chown root \S+|chmod go-w \S+|mkdir -p /root/\S+|mv --backup=numbered -t /root/\S+ \S+",
     r"find \S+ -xdev -mindepth 1 -maxdepth 1 -exec mv --backup=numbered -t /root/\S+ \{\} \+",
     r"pmxcfs-ctl (debug off|merge|undo( [^-\s]\S*)+|cluster edit)|cp -r \S+ /root/\S+",
+    r"pmxcfs-ctl (backup|undo --(before|to) \d+ [^-\s]\S*)|(qm|pct) unlock \d+",
     r"pmxcfs-db extract \S+ /root/\S+",
 )
 _QUOTED: Final = r"""'[^']*'|"'\""""

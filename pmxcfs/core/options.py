@@ -33,6 +33,7 @@ HISTORY_MIB = 64
 DATABASE_NAME = "config.db"
 HISTORY_NAME = "history.db"
 BACKUP_STAMP_NAME = "last-backup"
+DAMAGE_RECORD_NAME = "last-damage"
 BACKUP_TIMER = Path("/etc/systemd/system/timers.target.wants/pmxcfs-backup.timer")
 """The link that exists while the nightly backup is enabled."""
 

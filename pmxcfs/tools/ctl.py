@@ -146,12 +146,16 @@ def explain(
     state_dir: StateDir = STATE_DIR,
     mountpoint: MountPoint = MOUNTPOINT,
 ) -> None:
-    """Explain why pmxcfs is read-only or does not start.
+    """Explain what is broken: the node, a guest or a file.
 
     The output shows the cause, the evidence, and one next step, which is either a safe command or
     a recipe in the manual. If the cause is unknown, it lists read-only commands for further
     diagnosis instead. After an unexpected reset of the host, the events that preceded the reset are
     listed too.
+
+    The files are checked too: for a guest without its storage or volume, a reference that does not
+    resolve, a line that Proxmox VE cannot parse, a lock that no task holds, and a missing or wrong
+    key. Each such finding shows the last change, and the command that repairs it.
 
     If pmxcfs is not running, its startup checks are run without starting it. Pass the daemon's
     --state-dir and --mountpoint if they differ from the defaults.
@@ -172,10 +176,16 @@ def explain(
         raise typer.Exit(EXIT_UNREACHABLE) from None
     found = findings(facts)
     if as_json:
-        unchecked = facts.status.get("unchecked", ())
-        _print_json({"writable": not found.causes, **found.as_json(), "unchecked": unchecked})
+        _print_json(
+            {
+                "writable": not found.causes,
+                **found.as_json(),
+                "damage": [each._asdict() for each in facts.tree.damage],
+                "unchecked": [*facts.status.get("unchecked", ()), *facts.tree.unchecked],
+            }
+        )
     else:
-        rendering.show_findings(facts.status, found)
+        rendering.show_findings(facts.status, found, facts.tree.unchecked)
     if not found.is_healthy:
         raise typer.Exit(EXIT_DEGRADED)
 

@@ -218,3 +218,15 @@ tests:
       - expr: count by (instance) (ALERTS{alertstate="firing"})
         eval_time: 10m
         exp_samples: [{labels: '{instance="bad"}', value: 4}]
+  - name: a backup finds damage on one node
+    interval: 15s
+    input_series:
+      - {series: 'pmxcfs_damaged_units{instance="a1"}', values: "0x4 2x8"}
+      - {series: 'pmxcfs_damaged_units{instance="a2"}', values: "0x12"}
+    alert_rule_test:
+      - eval_time: 2m
+        alertname: PmxcfsDamagedFiles
+        exp_alerts:
+          - exp_labels: {instance: a1, severity: warning}
+            exp_annotations:
+              summary: "the backup of a1 found 2 damaged guests, entries or files: run pmxcfs-ctl explain there"

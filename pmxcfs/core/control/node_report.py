@@ -9,6 +9,8 @@ seconds or durations. None means that a value is unknown.
 from collections.abc import Mapping, Sequence
 from typing import NotRequired, TypedDict
 
+from pmxcfs.core.host.damage_record import RecordedDamage
+
 CONTROL_VERSION = 1
 """The version of the control socket's protocol."""
 
@@ -252,10 +254,15 @@ class DatabaseReport(TypedDict):
 
 
 class BackupReport(TypedDict):
-    """When the nightly backup was enabled, and when the last good one was made; None if not."""
+    """When the nightly backup was enabled, and when the last good one was made; None if not.
+
+    Attributes:
+        damaged_units: how many guests, entries and files the last backup has found damaged.
+    """
 
     enabled_s: int | None
     last_good_s: int | None
+    damaged_units: NotRequired[int]
 
 
 class ProcessReport(TypedDict):
@@ -480,6 +487,7 @@ class NodeView(NodeReport):
         backup_is_on_boot_disk: whether the last backup is on the root file system.
         backup_before_loss: if the last backup lacks lost guests, the last archive that has them.
         backup_skipped: the first of the host's paths that the last backup has failed to save.
+        backup_damage: what the last backup has found damaged in /etc/pve. Only root sees it.
     """
 
     mounted: bool
@@ -491,4 +499,5 @@ class NodeView(NodeReport):
     backup_is_on_boot_disk: NotRequired[bool]
     backup_before_loss: NotRequired[str]
     backup_skipped: NotRequired[list[str]]
+    backup_damage: NotRequired[list[RecordedDamage]]
     shared_memory_free_bytes: int | None

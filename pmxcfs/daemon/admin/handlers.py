@@ -21,6 +21,7 @@ from pmxcfs.core.control.node_report import KeptTreeReport, NodeReport
 from pmxcfs.core.corosync.statistics import Statistics, read_statistics
 from pmxcfs.core.corosync_conf.parser import ip_of
 from pmxcfs.core.corosync_conf.this_host import has_address
+from pmxcfs.core.host.damage_record import load_damage
 from pmxcfs.core.host.files import mount_on
 from pmxcfs.core.host.mountpoint import FOUND_PREFIX
 from pmxcfs.core.host.procfs import needs_only_cpu
@@ -368,6 +369,7 @@ def _inspect_disk(
         backup={
             "enabled_s": _mtime_s(BACKUP_TIMER),
             "last_good_s": _mtime_s(options.state_dir / BACKUP_STAMP_NAME),
+            "damaged_units": len({each["unit"] for each in load_damage(options.state_dir)}),
         },
         conf=read_host_conf(options.corosync_conf, tree_conf),
     )

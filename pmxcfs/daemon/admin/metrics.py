@@ -181,6 +181,12 @@ def _backup(state: NodeReport) -> Families:
         "if the timer is on.",
         age_s,
     )
+    yield Gauge(
+        "pmxcfs_damaged_units",
+        "Guests, entries and files of /etc/pve that this host's last backup has found damaged. "
+        "Absent before the first backup.",
+        backup.get("damaged_units") if backup and backup["last_good_s"] is not None else None,
+    )
 
 
 def _ha(state: NodeReport) -> Families:

@@ -16,6 +16,7 @@ from pmxcfs.core.terminal.output import join_words, path_argument
 from pmxcfs.tools.backup.host_backups import installation
 from pmxcfs.tools.backup.losses import Loss, losses_since
 from pmxcfs.tools.backup.settings import DIRECTORY, Settings
+from pmxcfs.tools.check.present import Abandoned
 from pmxcfs.tools.offline.catalog import Archive, archives_in, describe
 from pmxcfs.tools.offline.contents import read_contents
 from pmxcfs.tools.offline.snapshots import private_copy
@@ -124,7 +125,7 @@ def newest_with(typed: str, state_dir: Path = STATE_DIR) -> Archive | None:
     return None
 
 
-def present_losses(state_dir: Path = STATE_DIR) -> list[Loss]:
+def present_losses(state_dir: Path = STATE_DIR, abandoned: Abandoned | None = None) -> list[Loss]:
     """Return the guests that the database lacks by accident, each with the last good backup.
 
     Raises:
@@ -140,6 +141,6 @@ def present_losses(state_dir: Path = STATE_DIR) -> list[Loss]:
         [archives[-1].path.parent, Path(Settings.load().directory).resolve()]
     ):
         in_directory = [each for each in archives if each.path.parent == directory]
-        if losses := losses_since(in_directory, present):
+        if losses := losses_since(in_directory, present, abandoned or {}):
             return losses
     return []

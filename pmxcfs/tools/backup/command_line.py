@@ -124,6 +124,9 @@ def backup(
     If a host file cannot be saved, everything else is, but the backup counts as failed: the exit
     status is 1, and pmxcfs-ctl status reports it. Remove the cause, or --exclude the file.
 
+    The saved /etc/pve is then checked, as by explain. Damage does not fail the backup. It is
+    printed, status reports it, and the last archive without it is kept.
+
     --list shows this host's archives, or those of all hosts in DIR, oldest first. Its exit status
     is 1 if an archive cannot be read.
 
@@ -208,6 +211,9 @@ def _report_paths(settings: "Settings", dialogue: Dialogue) -> None:
 
 
 def _report(result: "Result", dialogue: Dialogue) -> None:
+    from pmxcfs.tools.backup.damage import identity_of
+
+    new = {*map(identity_of, result.new_damage)}
     dialogue.result |= {
         "archive": result.archive,
         "guests": result.guests,
@@ -218,6 +224,7 @@ def _report(result: "Result", dialogue: Dialogue) -> None:
             {"path": f"/{each.path}", "reason": each.reason, "sentence": each.explanation}
             for each in result.skipped
         ],
+        "damage": [each | {"is_new": identity_of(each) in new} for each in result.damage],
         "lost": [
             {"archive": str(each.archive.path), "guests": each.vmids} for each in result.losses
         ],
@@ -234,6 +241,7 @@ def _report(result: "Result", dialogue: Dialogue) -> None:
         notes.print(f"warning: {plural(more, 'more path')} could not be saved; --json lists all")
     for sentence in result.exclusion_warnings:
         notes.print(f"warning: {printable(os.fsencode(sentence))}")
+    _report_damage(result)
     for loss in result.losses:
         archive = path_argument(loss.archive.path)
         notes.print(
@@ -241,4 +249,14 @@ def _report(result: "Result", dialogue: Dialogue) -> None:
             f"is {archive}, which is kept. If the loss was intended, rename or remove that "
             "archive. Otherwise, run\n"
             f"    pmxcfs-ctl restore {archive} {' '.join(map(str, loss.vmids))}"
+        )
+
+
+def _report_damage(result: "Result") -> None:
+    for each in result.new_damage[:_SKIPPED_SHOWN_MAX]:
+        notes.print(f"warning: {each['sentence']}")
+    if result.damage:
+        notes.print(
+            f"warning: the saved /etc/pve is damaged in {plural(len(result.damage), 'place')} "
+            f"({len(result.new_damage)} new). For the repairs, run pmxcfs-ctl explain"
         )

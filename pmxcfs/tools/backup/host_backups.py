@@ -17,10 +17,14 @@ from typing import Final
 
 from pmxcfs import __version__
 from pmxcfs.core.errors import CommandError
+from pmxcfs.core.host.damage_record import RecordedDamage, load_damage
 from pmxcfs.core.host.files import unused_dated_path
 from pmxcfs.core.options import DATABASE_NAME, host_name
+from pmxcfs.core.pve.answers import RecordedVolumes
+from pmxcfs.core.pve.files import STORAGES
 from pmxcfs.core.terminal.output import notes, path_argument
 from pmxcfs.tools.backup import host_archive, host_files
+from pmxcfs.tools.backup.damage import check_saved_tree, identity_of
 from pmxcfs.tools.backup.host_files import FileType, HostFile, Skipped
 from pmxcfs.tools.backup.losses import Loss, cluster_members, losses_since
 from pmxcfs.tools.backup.rotation import rotate
@@ -31,6 +35,9 @@ from pmxcfs.tools.backup.settings import (
     normalised,
     remember_mount,
 )
+from pmxcfs.tools.check import Context
+from pmxcfs.tools.check.inventory import Inventory
+from pmxcfs.tools.check.present import Evidence, PresentTree
 from pmxcfs.tools.offline.catalog import (
     DATABASE,
     MANIFEST,
@@ -40,7 +47,7 @@ from pmxcfs.tools.offline.catalog import (
     archives_in,
 )
 from pmxcfs.tools.offline.check import examine
-from pmxcfs.tools.offline.contents import Contents, read_contents
+from pmxcfs.tools.offline.contents import read_contents
 from pmxcfs.tools.offline.snapshots import private_copy, publish, take_snapshot
 from pmxcfs.tools.system.c_daemon import process
 from pmxcfs.tools.system.last_backup import LastBackup
@@ -55,6 +62,8 @@ class Result:
 
     Attributes:
         kept: the outdated archives that stay for a file that newer backups have failed to save.
+        damage: what does not work in the saved /etc/pve.
+        new_damage: that of it which the previous backup has not found.
     """
 
     archive: str
@@ -66,6 +75,8 @@ class Result:
     is_on_boot_disk: bool
     skipped: list[Skipped]
     exclusion_warnings: list[str]
+    damage: list[RecordedDamage]
+    new_damage: list[RecordedDamage]
 
 
 def back_up(settings: Settings, state_dir: Path, named_exclusions: Sequence[Path] = ()) -> Result:
@@ -99,7 +110,10 @@ def back_up(settings: Settings, state_dir: Path, named_exclusions: Sequence[Path
         # No other directory is read: a share that hangs must not prevent a backup elsewhere.
         last = LastBackup.load(state_dir)
         earlier = archives_in([directory], installation(), last)
-        losses = losses_since(earlier, present)
+        members = {*map(os.fsdecode, cluster_members(present))}
+        volumes = VolumeLister(host_name(), present.files.get(STORAGES, b"")).record(members)
+        tree = PresentTree(present.files, Evidence(Context(Inventory(volumes), members)))
+        losses = losses_since(earlier, present, tree.abandoned_volumes())
         number = _next_number(earlier, last)
         archive = unused_dated_path(directory, f"pmxcfs-{host_name()}-", "Z.tar.gz")
         saved = host_files.collect(
@@ -120,14 +134,17 @@ def back_up(settings: Settings, state_dir: Path, named_exclusions: Sequence[Path
             MANIFEST: HostFile(FileType.FILE, json.dumps(manifest).encode() + b"\n", 0o600, now_s),
             DATABASE: HostFile(FileType.FILE, snapshot.read_bytes(), 0o600, now_s),
         }
-        if volumes := _volumes_of(present):
-            own[VOLUMES] = HostFile(FileType.FILE, volumes, 0o600, now_s)
+        if listed := _as_text(volumes):
+            own[VOLUMES] = HostFile(FileType.FILE, listed, 0o600, now_s)
         _write(archive, own, saved.files, settings)
 
+        known = {*map(identity_of, load_damage(state_dir))}
+        damage = check_saved_tree(present.files, volumes, members, earlier, state_dir)
         removed: list[Path] = []
         kept: list[Path] = []
         if found.is_sound:
             needed = {loss.archive.name for loss in losses}
+            needed |= {each["last_good"] for each in damage}
             removed, kept = rotate(earlier, settings.keep, present, needed, saved)
         is_on_boot_disk = mount_of(directory) == Path("/")
         last_good = str(losses[0].archive.path) if losses else ""
@@ -150,13 +167,13 @@ def back_up(settings: Settings, state_dir: Path, named_exclusions: Sequence[Path
         is_on_boot_disk,
         saved.skipped,
         host_files.exclusion_warnings(host_files.ROOT, saved, cancelled),
+        damage,
+        [each for each in damage if identity_of(each) not in known],
     )
 
 
-def _volumes_of(present: Contents) -> bytes:
+def _as_text(volumes: RecordedVolumes | None) -> bytes:
     """Return the list of volumes that the archive records; nothing without Proxmox VE."""
-    nodes = sorted(map(os.fsdecode, cluster_members(present)))
-    volumes = VolumeLister(host_name(), present.files.get(b"storage.cfg", b"")).record(nodes)
     text = b"" if volumes is None else volumes.to_json()
     if len(text) > VOLUMES_BYTES_MAX:
         notes.print("warning: there are too many volumes, so the archive does not list them")

@@ -10,8 +10,11 @@ from typing import Final
 from pmxcfs.core.corosync_conf.parser import settings_of
 from pmxcfs.core.errors import StorageError
 from pmxcfs.core.options import host_name
+from pmxcfs.core.pve.guest_config import volume_name
+from pmxcfs.core.pve.guests import guest_of
 from pmxcfs.core.tree.paths import COROSYNC_CONF
 from pmxcfs.tools.backup import host_files
+from pmxcfs.tools.check.present import Abandoned
 from pmxcfs.tools.offline.catalog import (
     Archive,
 )
@@ -35,14 +38,16 @@ class Loss:
     vmids: list[int]
 
 
-def losses_since(archives: Sequence[Archive], present: Contents) -> list[Loss]:
+def losses_since(
+    archives: Sequence[Archive], present: Contents, abandoned: Abandoned
+) -> list[Loss]:
     """Return the guests that ``present`` lacks by accident, the oldest loss first.
 
     Each backup passes the known losses on to the next in its directory. A loss ends when its guests
     are back, or when the operator renames or removes the archive that has them.
     """
     own = [each for each in archives if each.is_own]
-    holders = _holders_of_lost_guests(own, present)
+    holders = _holders_of_lost_guests(own, present, abandoned)
     losses = []
     for archive in own:
         vmids = {vmid for vmid, name in holders.items() if name == archive.name}
@@ -52,7 +57,9 @@ def losses_since(archives: Sequence[Archive], present: Contents) -> list[Loss]:
     return losses
 
 
-def _holders_of_lost_guests(archives: Sequence[Archive], present: Contents) -> dict[int, str]:
+def _holders_of_lost_guests(
+    archives: Sequence[Archive], present: Contents, abandoned: Abandoned
+) -> dict[int, str]:
     """Map each lost guest to the name of the last archive that has it."""
     for archive in reversed(archives):
         if not archive.number and not archive.guests:
@@ -62,7 +69,15 @@ def _holders_of_lost_guests(archives: Sequence[Archive], present: Contents) -> d
         except StorageError:
             continue
         known = {vmid: name for name, vmids in archive.lost.items() for vmid in vmids}
-        new = lost_guests(before, present, cluster_members(present), _destroyed_since(archive))
+        members = cluster_members(present)
+        destroyed = _destroyed_since(archive)
+        new = lost_guests(before, present, members, destroyed)
+        # Proxmox VE removes a guest together with the disks that are attached to it.
+        for vmid in abandoned.keys() & before.guests.keys() - destroyed:
+            path = before.guests[vmid]
+            attached = {*map(volume_name, guest_of(before.files[path]).attached)}
+            if path.split(b"/")[1] in members and not attached.isdisjoint(abandoned[vmid]):
+                new.append(vmid)
         return known | dict.fromkeys(new, archive.name)
     return {}
 

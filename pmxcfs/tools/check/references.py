@@ -97,9 +97,9 @@ def _of_guest(trees: Comparison, vmid: int, deprived: _Deprived) -> Iterator[Dec
             storage = printable(need.name)
             yield Kind.EFFECT.of(vmid, Finding.STORAGE_UNAVAILABLE, storage=storage, node=node)
         elif arrives:
-            yield Kind.EFFECT.of(vmid, Finding.CANNOT_START, [_name_of(need)])
+            yield Kind.EFFECT.of(vmid, Finding.CANNOT_START, [name_of_need(need)])
         elif not is_old and (trees.origin.provides(need) or not trees.context.is_newer):
-            yield Kind.WARNING.of(vmid, Finding.REFERENCE_BROKEN, [_name_of(need)])
+            yield Kind.WARNING.of(vmid, Finding.REFERENCE_BROKEN, [name_of_need(need)])
 
 
 def _of_entry(trees: Comparison, entry: EntryName, deprived: _Deprived) -> Iterator[Decision]:
@@ -113,7 +113,7 @@ def _of_entry(trees: Comparison, entry: EntryName, deprived: _Deprived) -> Itera
     for need in sorted(needs):
         if trees.after.provides(need):
             if need.what == GUEST and need not in old and trees.is_later_guest(int(need.name)):
-                yield Kind.WARNING.of(entry, Finding.MEANT_FOR_ANOTHER, [_name_of(need)])
+                yield Kind.WARNING.of(entry, Finding.MEANT_FOR_ANOTHER, [name_of_need(need)])
         elif entry.path == HA_RESOURCES and need.what == GUEST:
             # One such resource makes Proxmox's HA manager fail in every round, for all guests.
             if need not in needs_in(trees.present):
@@ -123,7 +123,7 @@ def _of_entry(trees: Comparison, entry: EntryName, deprived: _Deprived) -> Itera
         elif _dangled_before(trees, entry, need, old):
             continue
         elif need not in old:
-            yield Kind.WARNING.of(entry, Finding.REFERENCE_BROKEN, [_name_of(need)])
+            yield Kind.WARNING.of(entry, Finding.REFERENCE_BROKEN, [name_of_need(need)])
         elif entry.path != USERS:
             dependant = f"{printable(entry.name)} in {printable(entry.path)}"
             deprived[_definition_of(trees, need), Finding.STILL_NEEDED].append(dependant)
@@ -277,7 +277,8 @@ def _definition_of(trees: Comparison, need: Need) -> int | EntryName:
     return EntryName(DEFINED_IN[need.what], trees.before.entry_for(need))
 
 
-def _name_of(need: Need) -> str:
+def name_of_need(need: Need) -> str:
+    """Return a need as it appears in a sentence."""
     content = f" with the content type {printable(need.types[0])}" if need.types else ""
     node = f" on {printable(need.node)}" if need.node else ""
     return f"{need.what} {printable(need.name)}{content if need.what == STORAGE else ''}{node}"

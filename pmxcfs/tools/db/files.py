@@ -18,6 +18,7 @@ from pmxcfs.core.host.instance import daemon_of
 from pmxcfs.core.host.mountpoint import FOUND_PREFIX, abbreviate_names
 from pmxcfs.core.options import (
     BACKUP_STAMP_NAME,
+    DAMAGE_RECORD_NAME,
     DATABASE_NAME,
     HISTORY_NAME,
     LOCK_NAME,
@@ -205,6 +206,10 @@ class _Classifier:
             "last-backup": (
                 BACKUP_STAMP_NAME,
                 "The time of the last backup, which pmxcfs-ctl status shows.",
+            ),
+            "last-damage": (
+                DAMAGE_RECORD_NAME,
+                "The damage that the last backup found in /etc/pve, which pmxcfs-ctl status shows.",
             ),
             "spool-pointer": (
                 re.escape(POINTER_NAME),

@@ -19,6 +19,7 @@ from pmxcfs.tools.explain import network_findings as network
 from pmxcfs.tools.explain import proxmox_findings as proxmox
 from pmxcfs.tools.explain import quorum_findings as quorum
 from pmxcfs.tools.explain import replication_findings as replication
+from pmxcfs.tools.explain import tree_findings as tree
 from pmxcfs.tools.explain.corosync_probes import (
     has_key,
     query_corosync,
@@ -30,7 +31,7 @@ from pmxcfs.tools.explain.loss_probes import with_losses
 from pmxcfs.tools.explain.network_probes import inspect_network
 from pmxcfs.tools.explain.reset_findings import unexpected_reset
 from pmxcfs.tools.explain.stop_findings import failed_stop, unstored_changes
-from pmxcfs.tools.explain.syntax_probes import with_invalid_lines
+from pmxcfs.tools.explain.tree_probes import with_stale_locks, with_tree_checked
 from pmxcfs.tools.system.client import status_of
 
 
@@ -75,7 +76,6 @@ RULES: Final[Sequence[tuple[Rank, Callable[[Facts], Iterator[Advice]]]]] = (
     (Rank.CONCERN, conf.copies_differ),
     (Rank.CONCERN, conf.newer_elsewhere),
     (Rank.CONCERN, proxmox.lost_guests),
-    (Rank.CONCERN, proxmox.invalid_files),
     (Rank.CONCERN, network.unstable),
     (Rank.CONCERN, network.link_down),
     (Rank.CONCERN, network.retransmissions),
@@ -96,6 +96,8 @@ RULES: Final[Sequence[tuple[Rank, Callable[[Facts], Iterator[Advice]]]]] = (
     (Rank.CONCERN, files.dead_lock_holders),
     (Rank.CONCERN, host.wrong_address),
     (Rank.CONCERN, proxmox.ha_lock_late),
+    (Rank.CONCERN, tree.damaged_units),
+    (Rank.CONCERN, tree.found_by_backup),
     (Rank.CONCERN, host.backup_stopped),
     (Rank.CONCERN, host.backup_overdue),
     (Rank.NOTICE, proxmox.guests_left_behind),
@@ -108,7 +110,8 @@ RULES: Final[Sequence[tuple[Rank, Callable[[Facts], Iterator[Advice]]]]] = (
     (Rank.NOTICE, conf.two_node),
     (Rank.NOTICE, files.old_locks),
     (Rank.NOTICE, proxmox.remarks),
-    (Rank.NOTICE, proxmox.unchecked_files),
+    (Rank.NOTICE, tree.repaired_since_backup),
+    (Rank.NOTICE, tree.warnings),
     (Rank.NOTICE, replication.unknown_members),
     (Rank.NOTICE, files.stray_guests),
     (Rank.NOTICE, files.set_aside),
@@ -123,7 +126,7 @@ RULES: Final[Sequence[tuple[Rank, Callable[[Facts], Iterator[Advice]]]]] = (
 
 @dataclass(frozen=True, slots=True)
 class Findings:
-    """All findings about a node. At most one of them has a next step.
+    """All findings about a node. Apart from damaged files, at most one has a next step.
 
     Attributes:
         causes: why writes are refused or blocked; empty if and only if the node is writable.
@@ -164,9 +167,9 @@ def gather(run_dir: Path, *, is_thorough: bool) -> Facts:
         facts, ring_versions=ring_versions(facts), guests=host_probes.inspect_guests(facts)
     )
     if not is_thorough:
-        return facts
+        return with_stale_locks(facts)
     return replace(
-        with_invalid_lines(with_losses(facts, run_dir)),
+        with_losses(with_tree_checked(facts), run_dir),
         unjoined=host_probes.unjoined_nodes(facts),
         was_restored=host_probes.was_restored(facts),
         dead_mounts=[*host_probes.dead_mounts(status["mountpoint"])],
@@ -195,17 +198,16 @@ def findings(facts: Facts) -> Findings:
 def with_one_step(*ranks: Sequence[Advice]) -> Findings:
     """Keep the next step of the first cause. Without causes, keep the first of the highest rank.
 
-    An open question counts as a step: nothing else is advised until it is answered.
+    An open question counts as a step: nothing else is advised until it is answered. On a writable
+    node, damaged files keep their repairs, which do not depend on each other.
     """
     causes, concerns, notices = ranks
     first = causes[:1] or concerns or notices
     chosen = next((each for each in first if each.has_step or each.choices), None)
-    return Findings(
-        *(
-            tuple(
-                each if each is chosen else replace(each, fix="", recipe=None, choices=())
-                for each in rank
-            )
-            for rank in ranks
-        )
-    )
+
+    def pruned(advice: Advice) -> Advice:
+        if advice is chosen or (advice.code in tree.INDEPENDENT_CODES and not causes):
+            return advice
+        return replace(advice, fix="", recipe=None, choices=())
+
+    return Findings(*(tuple(map(pruned, rank)) for rank in ranks))

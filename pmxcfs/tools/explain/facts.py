@@ -175,12 +175,47 @@ class Guests:
     backups: Mapping[str, Sequence[int]] = field(default_factory=dict)
 
 
-class InvalidLine(NamedTuple):
-    """A line of a file in /etc/pve that Proxmox VE rejects or ignores. Line 0 is the whole file."""
+class DamagedUnit(NamedTuple):
+    """A guest, an entry or a file that does not work.
 
-    path: str
-    line: int
+    Attributes:
+        unit: a VMID, ``FILE:ENTRY`` or a path, as the other commands accept it.
+        reason: the kind of damage.
+        sentence: what is wrong.
+        evidence: the messages of Proxmox's parser, each with its line.
+        cause: the unit whose change has probably done it, such as a guest's storage.
+        last_change: the time, the content and the author of that change; empty if unknown.
+        fix: the command that repairs it; empty if none was found.
+    """
+
+    unit: str
     reason: str
+    sentence: str
+    evidence: Sequence[str] = ()
+    cause: str = ""
+    last_change: str = ""
+    fix: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class TreeFacts:
+    """What the check of the files has found.
+
+    Attributes:
+        warnings: what Proxmox's parsers say about lines that they use all the same.
+        has_no_answer: whether the mount or those parsers gave no answer.
+        is_checked: whether all kinds of damage were looked for.
+        undecided: the reasons that may have been missed, because something gave no answer.
+        abandoned: the volumes that no guest names, by their VMID, if that has no configuration.
+    """
+
+    damage: Sequence[DamagedUnit] = ()
+    warnings: Sequence[str] = ()
+    unchecked: Sequence[str] = ()
+    has_no_answer: bool = False
+    is_checked: bool = False
+    undecided: Sequence[str] = ()
+    abandoned: Mapping[str, Sequence[str]] = field(default_factory=dict)
 
 
 class Loss(NamedTuple):
@@ -229,7 +264,6 @@ class Facts:
         damaged_logs: the logs that a start has left out because they are damaged, each with the
             number of its readable changes; None if the logs could not be read.
         unjoined: the absent members of a Proxmox cluster that show no trace of a finished join.
-        invalid_lines: what the parsers of Proxmox VE reject; None if they gave no answer.
         was_restored: whether this host was restored, and has made no backup since.
     """
 
@@ -249,7 +283,7 @@ class Facts:
     failed_stop: Sequence[Advice] = ()
     damaged_logs: Mapping[str, int] | None = None
     unjoined: Sequence[str] = ()
-    invalid_lines: Sequence[InvalidLine] | None = ()
+    tree: TreeFacts = field(default_factory=TreeFacts)
     was_restored: bool = False
     are_backups_unreadable: bool = False
 

@@ -20,6 +20,7 @@ from pmxcfs.core.corosync_conf.this_host import text_in_use
 from pmxcfs.core.errors import CommandError
 from pmxcfs.core.host import procfs
 from pmxcfs.core.host.blocking import call_with_timeout
+from pmxcfs.core.host.damage_record import load_damage
 from pmxcfs.core.host.files import mount_on
 from pmxcfs.core.host.mountpoint import is_dead
 from pmxcfs.core.host.start_checks import check_address
@@ -84,6 +85,8 @@ def view_of(report: NodeReport) -> tuple[NodeView, str]:
             if last.skipped:
                 first = last.skipped[:SKIPPED_LISTED_MAX]
                 view["backup_skipped"] = [printable(os.fsencode(each)) for each in first]
+        if damage := unless_stalled(load_damage, Path(database["path"]).parent):
+            view["backup_damage"] = damage
     return view, kind.strip()
 
 
@@ -196,7 +199,7 @@ def was_restored(facts: Facts) -> bool:
     """Whether a restore has replaced the database of a host that has never made a backup."""
     database = facts.status["database"]
     backup = facts.status.get("backup")
-    if not database["answers"] or backup is None or any(backup.values()):
+    if not database["answers"] or backup is None or backup["enabled_s"] or backup["last_good_s"]:
         return False
     return any(Path(database["path"]).parent.glob(f"{BEFORE_RESTORE_PREFIX}*"))
 

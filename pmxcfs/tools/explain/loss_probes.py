@@ -13,6 +13,7 @@ from pmxcfs.core.history.author_lookup import OWN_PROGRAMS
 from pmxcfs.core.history.db_reader import READ_ERRORS, UNKNOWN_DIGEST, History
 from pmxcfs.core.options import HISTORY_NAME
 from pmxcfs.core.tree.guests import parse_guest_path
+from pmxcfs.tools.check.present import Abandoned
 from pmxcfs.tools.explain.facts import Facts, Loss
 from pmxcfs.tools.explain.host_probes import REPORTED_S, listed_guests
 from pmxcfs.tools.system.c_daemon.probes import unless_stalled
@@ -37,7 +38,7 @@ def with_losses(facts: Facts, run_dir: Path) -> Facts:
     if backup is None or backup["last_good_s"] is None:
         return replace(facts, losses=losses)
     # The backups may be on a share that hangs.
-    found = unless_stalled(_search_backups, state_dir, facts.guests.missing)
+    found = unless_stalled(_search_backups, state_dir, facts.guests.missing, _abandoned(facts))
     if found is None:
         return replace(facts, losses=losses, are_backups_unreadable=True)
     in_backups, holders = found
@@ -46,6 +47,10 @@ def with_losses(facts: Facts, run_dir: Path) -> Facts:
         if vmids := [each for each in loss.vmids if each not in known]:
             losses.append(loss._replace(vmids=vmids))
     return replace(facts, losses=losses, guests=replace(facts.guests, backups=holders))
+
+
+def _abandoned(facts: Facts) -> Abandoned:
+    return {int(vmid): volumes for vmid, volumes in facts.tree.abandoned.items()}
 
 
 def _of_last_week(facts: Facts, run_dir: Path, state_dir: Path) -> Iterator[Loss]:
@@ -62,18 +67,18 @@ def _of_last_week(facts: Facts, run_dir: Path, state_dir: Path) -> Iterator[Loss
         yield from joins
         if history:
             known = {*owners, *(vmid for each in joins for vmid in each.vmids)}
-            yield from _removed(state_dir / HISTORY_NAME, known, since_s)
+            yield from _removed(state_dir / HISTORY_NAME, known, _abandoned(facts), since_s)
 
 
 def _search_backups(
-    state_dir: Path, missing: Sequence[int]
+    state_dir: Path, missing: Sequence[int], abandoned: Abandoned
 ) -> tuple[list[Loss], dict[str, list[int]]] | None:
     """Return the accidental losses, and the ``missing`` guests by their newest archive."""
     from pmxcfs.tools.backup import backup_lookup  # late, because it loads SQLite
 
     try:
         archives = backup_lookup.host_archives(state_dir)
-        losses = backup_lookup.present_losses(state_dir)
+        losses = backup_lookup.present_losses(state_dir, abandoned)
     except (CommandError, StorageError):
         return None
     holders = {}
@@ -86,8 +91,8 @@ def _search_backups(
     return [Loss(x.archive.time_s, x.vmids, backup=str(x.archive.path)) for x in losses], holders
 
 
-def _removed(path: Path, known: set[int], since_s: int) -> Iterator[Loss]:
-    """Yield the guests that were deleted with their folder or all at once, unless ``known``."""
+def _removed(path: Path, known: set[int], abandoned: Abandoned, since_s: int) -> Iterator[Loss]:
+    """Yield the guests that were deleted with their folder, all at once or without their disks."""
     try:
         with closing(History(path)) as history:
             revisions = history.revisions(b"nodes", REVISIONS_MAX)
@@ -110,6 +115,7 @@ def _removed(path: Path, known: set[int], since_s: int) -> Iterator[Loss]:
         for vmid, each in by_hand.items()
         if 0 <= removed_ms.get(each.path.rpartition(b"/")[0], 0) - each.time_ms < TOGETHER_MS
     }
+    lost |= {vmid: each for vmid, each in by_hand.items() if vmid in abandoned}
     if not known:
         series = _last_series({vmid: each.time_ms for vmid, each in last.items()})
         # Without a program, a removal came from another node, where Proxmox VE may have made it.

@@ -10,7 +10,7 @@ from pmxcfs.core.host import proxmox
 from pmxcfs.core.host.mountpoint import abbreviate_names
 from pmxcfs.core.options import RRD_DIR
 from pmxcfs.core.terminal.output import format_duration, format_time, join_words, percent, plural
-from pmxcfs.tools.explain.facts import LOGS, Facts, InvalidLine, Loss
+from pmxcfs.tools.explain.facts import LOGS, Facts, Loss
 
 CLIENT_BUFFER_BYTES = 2**20
 """The size of the largest IPC response that Proxmox's programs can receive without chunks."""
@@ -87,39 +87,6 @@ def lost_guests(facts: Facts) -> Iterator[Advice]:
             )
         elif _is_of_a_member(loss, facts):
             yield _undo_advice(loss, facts)
-
-
-def invalid_files(facts: Facts) -> Iterator[Advice]:
-    """Report the lines that Proxmox VE rejects or ignores."""
-    if not (invalid := facts.invalid_lines):
-        return
-    first = invalid[0]
-    others = len({each.path for each in invalid}) - 1
-    sentence = f"Proxmox VE cannot parse {_place_of(first)}"
-    if others:
-        sentence += f", and {plural(others, 'other file')}"
-    details = [f"{_place_of(each)}: {each.reason}" for each in invalid[:NAMED_MAX]]
-    if len(invalid) > NAMED_MAX:
-        details.append(f"and {len(invalid) - NAMED_MAX} more")
-    details.append(
-        "Proxmox VE ignores such a line or entry, and may delete it when it next saves the file. "
-        "Correct it with an editor, or restore an earlier version of the file"
-    )
-    yield Advice("invalid-file", sentence, tuple(details))
-
-
-def _place_of(invalid: InvalidLine) -> str:
-    return f"{invalid.path}, line {invalid.line}" if invalid.line else invalid.path
-
-
-def unchecked_files(facts: Facts) -> Iterator[Advice]:
-    """Report that the files could not be given to Proxmox's parsers."""
-    if facts.invalid_lines is None:
-        yield Advice(
-            "files-not-checked",
-            "not checked: whether Proxmox VE can parse the files in /etc/pve",
-            ("the mount or Proxmox's Perl modules gave no answer",),
-        )
 
 
 def _is_of_a_member(loss: Loss, facts: Facts) -> bool:

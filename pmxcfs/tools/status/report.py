@@ -37,6 +37,7 @@ from pmxcfs.tools.explain.disk_findings import is_lagging
 from pmxcfs.tools.explain.explain import Findings
 from pmxcfs.tools.explain.facts import CorosyncState, Facts
 from pmxcfs.tools.explain.file_findings import fullness, holder_of
+from pmxcfs.tools.explain.tree_findings import SHOWN_MAX
 from pmxcfs.tools.system.client import JsonObject
 
 GOOD, WARNING, BAD, QUIET = "green", "yellow", "bold red", "dim"
@@ -65,7 +66,7 @@ def show_status(facts: Facts, found: Findings) -> None:
     status, corosync = facts.status, facts.corosync
     out.print(_title(status))
     grid = Table.grid(padding=(0, 2))
-    for name, text in (*_rows(status, corosync, found), *_network_rows(facts)):
+    for name, text in (*_rows(facts, found), *_network_rows(facts)):
         grid.add_row(Text(name, QUIET), text)
     print_table(grid)
     if status["members"]:
@@ -136,7 +137,7 @@ def _was_query_delivered(status: NodeReport) -> bool:
     return any(member["is_this_node"] and member["answers"] for member in status["members"])
 
 
-def show_findings(status: NodeReport, found: Findings) -> None:
+def show_findings(status: NodeReport, found: Findings, unchecked: Sequence[str] = ()) -> None:
     """Print whether a node is writable, and if not, why and what to do."""
     if found.causes:
         out.print(Text(f"{_escaped(status['node'])} is read-only.", BAD))
@@ -157,6 +158,9 @@ def show_findings(status: NodeReport, found: Findings) -> None:
     for advice in found.notices:
         show_advice(replace(advice, checks=()) if problems else advice, "")
     _show_unchecked(status)
+    if unchecked:
+        out.print()
+        print_sentence(_escaped(f"Not checked: {'; '.join(unchecked)}."), QUIET)
 
 
 def show_advice(advice: Advice, style: str) -> None:
@@ -214,7 +218,8 @@ def _title(status: NodeReport) -> Text:
     return Text.assemble((_escaped(status["node"]), "bold"), _escaped(f"  {'  '.join(parts)}"))
 
 
-def _rows(status: NodeReport, corosync: CorosyncState, found: Findings) -> Iterator[Row]:
+def _rows(facts: Facts, found: Findings) -> Iterator[Row]:
+    status, corosync = facts.status, facts.corosync
     if found.causes:
         sentences = "; ".join(advice.sentence for advice in found.causes)
         yield "state", Text(f"READ-ONLY: {_escaped(sentences)}", BAD)
@@ -244,7 +249,8 @@ def _rows(status: NodeReport, corosync: CorosyncState, found: Findings) -> Itera
         yield "HA", Text(text, GOOD if gap_s < HA_LATE_S else WARNING)
     elif "ha" in status and status["node"] in (ages_s := status["ha"]["lock_ages_s"]):
         yield "HA", Text(f"lock renewed {ages_s[status['node']]} s ago")
-    yield from _multiline_rows("locks", _locks(status))
+    guest_locks = [Text(_escaped(each.sentence), WARNING) for each in facts.tree.damage]
+    yield from _multiline_rows("locks", [*_locks(status), *guest_locks[:SHOWN_MAX]])
     yield from _multiline_rows("waiting", _waits(status))
 
 
@@ -400,6 +406,8 @@ def _backup(backup: BackupReport, status: NodeReport) -> Iterator[Text]:
                 f"last one {age} ago, but guests are missing from it; the timer is {timer}", WARNING
             )
             yield Text(f"the last good one is {_escaped(str(last_good))}")
+        elif status.get("backup_damage"):
+            yield Text(f"last one {age} ago, with damaged files; the timer is {timer}", WARNING)
         else:
             yield Text(f"last good one {age} ago; the timer is {timer}")
     if status.get("backup_skipped"):

@@ -125,7 +125,7 @@ def next_commands(steps: Sequence[NextStep], backup: str) -> list[str]:
     """Return the command lines for a restore's next steps."""
     lines = []
     for consent, names in steps:
-        words = [_argument(name) for name in names]
+        words = [argument_of(name) for name in names]
         if consent.undo_before:
             options = ["--before", str(consent.undo_before)]
             if consent.is_forced:
@@ -139,7 +139,7 @@ def next_commands(steps: Sequence[NextStep], backup: str) -> list[str]:
     return [f"pmxcfs-ctl {line}" for line in lines]
 
 
-def _argument(subject: int | bytes | EntryName) -> str:
+def argument_of(subject: int | bytes | EntryName) -> str:
     """Return a unit as the operator would type it."""
     if isinstance(subject, EntryName):
         return printable(b":".join(subject))

@@ -34,7 +34,7 @@ def explain(daemon, perl_library, *options):
 
 def test_a_stray_letter_is_reported_with_its_line_until_it_is_removed(running, tmp_path_factory):
     proxmox = install_perl_mock(tmp_path_factory.mktemp("perl"))
-    (running.mountpoint / "storage.cfg").write_text("good: 1\nxgood: hunter2\n")
+    (running.mountpoint / "storage.cfg").write_text("good: 1\nxpassword: hunter2\n")
     explained = explain(running, proxmox)
     assert explained.returncode == 1
     assert "cannot parse storage.cfg, line 2" in explained.stdout
@@ -57,6 +57,5 @@ def test_proxmox_itself_finds_a_stray_letter_in_a_guest_and_in_a_storage(running
     (running.mountpoint / GUEST).write_text("cores: 2\nxmemory: 64\n")
     (running.mountpoint / "storage.cfg").write_text("dir: aa\n\tpath /a\nx\tcontent iso\n")
     said = json.loads(explain(running, os.environ["PVE_PERL_LIB"], "--json").stdout)
-    [finding] = said["concerns"]
-    places = [detail.partition(":")[0] for detail in finding["details"][:-1]]
+    places = [each["sentence"].partition("parse ")[2] for each in said["concerns"]]
     assert places == [f"{GUEST}, line 2", "storage.cfg, line 3"]

@@ -17,7 +17,7 @@ import pytest
 
 from pmxcfs.core.advice import Advice
 from pmxcfs.tools.explain.explain import RULES, findings
-from pmxcfs.tools.explain.facts import Facts, Guests, InvalidLine, Loss, Reset
+from pmxcfs.tools.explain.facts import DamagedUnit, Facts, Guests, Loss, Reset, TreeFacts
 from pmxcfs.tools.explain.no_answer import Silence, silence_advice
 from pmxcfs.tools.explain.takeover_findings import Takeover, takeover_advice
 from pmxcfs.tools.status.report import show_status
@@ -141,6 +141,14 @@ def reporting(conf=(), name="healthy-cluster-node1", **status):
 STOPPED = "peer-stopped-behind-a-set-node2"
 SAME_RING = ["[QUORUM] Sync members[2]: 1 2", "A new membership (1.9) was formed. Members"]
 REPORT = FACTS["healthy-cluster-node1"].status["compatibility"]
+
+
+def damaged(*damage, facts=None):
+    return replace(facts or logging(), tree=TreeFacts(damage, is_checked=True))
+
+
+CHECKED = TreeFacts(is_checked=True)
+RECORD = {"unit": "100", "reason": "volume_missing", "sentence": "x", "since_s": 9, "last_good": ""}
 HA = {"has_resources": True, "lock_ages_s": {}, "longest_gap_s": None}
 WITH_HA = reporting(ha=HA)
 ALTERED = [
@@ -175,8 +183,10 @@ ALTERED = [
     ("corosync-conf-read-only", replace(logging(), read_only_conf="/etc/corosync")),
     ("guests-removed", replace(logging(), losses=[Loss(9, [100], ["nodes/a/lxc/100.conf"])])),
     ("guests-before-join", replace(logging(), losses=[Loss(9, [100], copy="/a b.sql.gz")])),
-    ("invalid-file", replace(logging(), invalid_lines=[InvalidLine("user.cfg", 2, "unknown")])),
-    ("files-not-checked", replace(logging(), invalid_lines=None)),
+    ("invalid-file", damaged(DamagedUnit("user.cfg", "invalid", "x", ["line 2: unknown"]))),
+    ("backup-damage", reporting(backup_damage=[RECORD])),
+    ("backup-damage-repaired", replace(reporting(backup_damage=[RECORD]), tree=CHECKED)),
+    ("files-not-checked", replace(logging(), tree=TreeFacts(has_no_answer=True))),
     ("hosts-address", reporting(foreign_address="10.97.0.33")),
     ("other-address", reporting({"absent_addresses": ["10.98.0.1"]})),
     ("other-cluster", reporting({"other_cluster": "debian", "lists_this_host": False})),
@@ -254,6 +264,20 @@ def test_beside_the_c_daemon_the_next_step_restores_the_guests_from_their_archiv
     lost = replace(stock, guests=Guests(), losses=[Loss(9, [100], backup="/a b.gz")])
     for facts in (in_use, lost):
         assert findings(facts).concerns[0].fix == "pmxcfs-ctl restore '/a b.gz' 100"
+
+
+def test_each_damage_keeps_its_repair_unless_the_node_is_read_only():
+    damage = [DamagedUnit(x, "stale_lock", "x", cause=x, fix=f"qm unlock {x}") for x in "12"]
+    assert [each.fix for each in advice_for(damaged(*damage))] == ["qm unlock 1", "qm unlock 2"]
+    found = findings(damaged(*damage, facts=FACTS["interface-down-node3"]))
+    assert found.causes[0].code == "interface-down"
+    assert not any(each.fix for each in found.concerns)
+
+
+def test_recorded_damage_is_not_called_repaired_while_its_storage_is_silent():
+    silent = replace(CHECKED, undecided=["volume_missing"])
+    found = findings(replace(reporting(backup_damage=[RECORD]), tree=silent))
+    assert ([each.code for each in found.concerns], found.notices) == (["backup-damage"], ())
 
 
 def test_a_full_tree_is_said_to_refuse_saves():
