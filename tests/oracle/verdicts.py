@@ -104,15 +104,17 @@ def _disagreements(recording, one, other):
         return
     else:
         units = {unit for unit in truth if truth[unit] != damaged.get(unit)}
+        lost = {unit for unit in units if unit[0] == "guest" and unit not in damaged}
         if any(backup.get(unit) != truth[unit] for unit in units):
-            return
+            units = lost if "then" not in accident else set()  # both fall back on the last revision
     results = {
         each["attempts"][0]["command"][0]: _versions(each["attempts"][-1]["tree"])
         for each in (one, other)
     }
     for unit in sorted(units):
-        writers = [verb for verb, found in results.items() if found.get(unit) == backup[unit]]
-        if len(writers) == 1 and damaged.get(unit) != backup[unit]:
+        wanted = {backup.get(unit), truth.get(unit)} - {damaged.get(unit), None}
+        writers = [verb for verb, found in results.items() if found.get(unit) in wanted]
+        if len(writers) == 1:
             yield DISAGREEMENT, f"only {writers[0]} brings back {' '.join(unit)}"
 
 
