@@ -37,6 +37,7 @@ nav:
       - administration.md
       - backup.md
       - restore.md
+      - changes.md
       - undo.md
       - Nodes and corosync.conf: cluster.md
   - When it breaks:
@@ -63,6 +64,7 @@ nav:
       - reference/findings.md
       - reference/json.md
       - restore-rules.md
+      - history-rules.md
       - reference/proxmox-files.md
       - reference/faults.md
       - reference/invariants.md

@@ -22,5 +22,5 @@ reported, and the exit status is 1.
   with a wrong one.
 
 ``db_pruning`` keeps the size limit. ``db_reader`` reads the history, for the recorder and for
-``pmxcfs.tools.undo``. The rules are in docs/undo.md, and the formats in docs/formats.md.
+``pmxcfs.tools.timeline``. The rules are in docs/history-rules.md, the formats in docs/formats.md.
 """

@@ -21,6 +21,7 @@ from pmxcfs.tools.timeline.descriptions import (
 )
 from pmxcfs.tools.timeline.names import Name
 from pmxcfs.tools.timeline.past import Past
+from pmxcfs.tools.timeline.recorded import ABSENT
 from pmxcfs.tools.timeline.steps import Step
 
 
@@ -81,7 +82,7 @@ def print_patch(change: Description) -> None:
 
 
 def as_json(change: Description) -> dict[str, object]:
-    """Return a change as a JSON object, whose keys docs/changes.md explains."""
+    """Return a change as a JSON object, whose keys docs/history-rules.md lists."""
     step = change.step
     return {
         "guest": step.unit if isinstance(step.unit, int) else None,
@@ -118,7 +119,8 @@ def _line(change: Description) -> str:
 
 def _note_revert(past: Past, last: Step, name: Name, keys: Collection[str]) -> None:
     argument = printable(name.argument)
-    if keys and (command := reverting_command(last, name.argument, past, keys)):
+    is_edit = ABSENT not in (last.old.state, last.new.state)
+    if keys and is_edit and (command := reverting_command(last, name.argument, past, keys)):
         notes.print(f"To revert the last of these changes, and keep all other keys: {command}")
     elif not keys:
         if past.is_current:

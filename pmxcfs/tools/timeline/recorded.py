@@ -4,7 +4,7 @@ An *action* is what one command did: a Proxmox VE task, an undo, or a series of 
 login session without a pause. This grouping is a heuristic. It is only used to propose a point to
 go back to; the states at that point do not depend on it.
 
-Source: docs/undo.md, "Undo the last action" and "What an undo changes".
+Source: docs/history-rules.md, "The last action" and "What an undo changes".
 """
 
 from bisect import bisect_left

@@ -1,14 +1,13 @@
-"""``pmxcfs-ctl history``, ``show``, ``diff`` and ``undo``, which read ``pmxcfs.daemon.history``.
+"""``pmxcfs-ctl undo``, which reads the history through ``pmxcfs.tools.timeline``.
 
 ::
 
-    history.db -> db_reader -> timeline -> last_action -> plan -> report, the executor
+    names -> named_units, named_parts -> last_action -> plan -> report, the executor
 
 The decisions are made in ``pmxcfs.tools.undo.proposals``:
 
-- ``timeline`` finds the state of each path at a given time, and groups revisions into actions (the
-  changes of one command).
-- ``last_action`` decides whether a plain ``undo PATH`` has only one meaning.
+- ``last_action`` decides whether a plain ``undo NAME`` has only one meaning.
+- ``parts`` narrows the undo of a file to some entries or keys.
 - ``plan`` leaves out what may do harm, and finds the arguments (such as ``--force``) that undo it
   anyway. Its docstring lists the modules that it uses.
 

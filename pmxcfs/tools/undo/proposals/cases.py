@@ -4,7 +4,7 @@ An *obstacle* cannot be overridden. A *risk* can, and is then shown as a warning
 accepted by naming the exact path on the command line. Those that can cost a guest its data also
 need ``--force``. Who made a change is only shown.
 
-Source: docs/undo.md, "Files that are skipped by default".
+Source: docs/history-rules.md, "Files that are skipped by default".
 """
 
 from collections.abc import Iterator

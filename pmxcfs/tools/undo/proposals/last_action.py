@@ -7,7 +7,7 @@ history.
 Only here do the authors of changes matter: they help to propose a point in the history, which the
 operator sees and can replace. The plan for a given point does not depend on them.
 
-Source: docs/undo.md, "Undo the last action".
+Source: docs/history-rules.md, "The last action".
 """
 
 from collections.abc import Collection, Sequence

@@ -9,7 +9,7 @@ The subject of each decision is a path, or an entry of a file. A path that is le
 ``IMPOSSIBLE`` or a ``KEPT`` decision for each reason. Only the former makes the undo incomplete.
 An entry that is left out stays as it is, while the rest of its file goes back.
 
-Source: docs/undo.md, "What an undo changes".
+Source: docs/history-rules.md, "What an undo changes".
 """
 
 from collections import defaultdict
