@@ -373,9 +373,9 @@ troubleshooting.html#vms-are-gone-after-a-change-of-the-hostname
   renamed node, guests missing, hostname changed or keeps changing, cloudinit installed on the host
 troubleshooting.html#vms-are-gone-after-joining-a-cluster
   lost guests after adding a node
-undo.html#find-who-changed-a-file
+changes.html#find-who-changed-a-setting
   audit trail or log, blame, which user edited or deleted a VM
-undo.html#what-is-recorded
+history-rules.html#what-is-recorded
   how far back or how long the history goes, retention, disable or purge it
 upgrade.html
   downtime, do running VMs go down while I switch the daemon, migrate the whole cluster to the Python daemon
