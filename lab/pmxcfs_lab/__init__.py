@@ -22,7 +22,9 @@ _EXPORTS = {
     "lock_clients": "LockClients",
     "plan": "Options Plan make_plan",
     "plugin.clusters": "Clusters",
+    "plugin.running": "Runner",
     "provider": "Access Capability Completed Provider Service ServiceName",
+    "runs.checks": "Check",
     "runs.scenario": "Chaos During Scenario",
     "runs.session": "Session",
     "runs.traffic": (
@@ -63,12 +65,14 @@ if TYPE_CHECKING:
     from pmxcfs_lab.plan import Plan as Plan
     from pmxcfs_lab.plan import make_plan as make_plan
     from pmxcfs_lab.plugin.clusters import Clusters as Clusters
+    from pmxcfs_lab.plugin.running import Runner as Runner
     from pmxcfs_lab.provider import Access as Access
     from pmxcfs_lab.provider import Capability as Capability
     from pmxcfs_lab.provider import Completed as Completed
     from pmxcfs_lab.provider import Provider as Provider
     from pmxcfs_lab.provider import Service as Service
     from pmxcfs_lab.provider import ServiceName as ServiceName
+    from pmxcfs_lab.runs.checks import Check as Check
     from pmxcfs_lab.runs.scenario import Chaos as Chaos
     from pmxcfs_lab.runs.scenario import During as During
     from pmxcfs_lab.runs.scenario import Scenario as Scenario

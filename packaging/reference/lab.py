@@ -29,6 +29,7 @@ FILE_SECTIONS = {
     "RunSpec": "Run",
     "TimedFault": "Timed fault",
     "ChaosSpec": "Chaos",
+    "CheckSpec": "Check",
 }
 """The heading of each mapping in a lab file."""
 

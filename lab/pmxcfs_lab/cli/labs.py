@@ -19,6 +19,7 @@ from pmxcfs_lab.cli.runs import EXIT_VIOLATED
 from pmxcfs_lab.cli.temporary import guarded
 from pmxcfs_lab.cli.view import (
     AsJson,
+    DatabasesOption,
     FileOption,
     NodeArgument,
     WithinOption,
@@ -250,6 +251,7 @@ def with_lab(
         Path, typer.Option(metavar="FOLDER", help="Where to save the logs after a failure.")
     ] = Path("build/evidence"),
     keep: Annotated[bool, typer.Option("--keep", help="Keep the lab after a failure.")] = False,
+    databases: DatabasesOption = False,
 ) -> None:
     """Start a lab, run a command on this host, and remove the lab.
 
@@ -295,7 +297,7 @@ def with_lab(
         finally:
             has_failed = status != 0 and lab.layout.record.exists()
             if has_failed:
-                notes.print(save_evidence(lab, evidence, name))
+                notes.print(save_evidence(lab, evidence, name, databases=databases))
             if has_failed and keep:
                 lab.disown()
                 notes.print(f"The lab is kept. To remove it: pmxcfs-lab --lab {name} down")

@@ -13,6 +13,7 @@ from pmxcfs.core.terminal.output import notes
 from pmxcfs_lab.cli import view
 from pmxcfs_lab.cli.view import (
     AsJson,
+    DatabasesOption,
     NodeArgument,
     NodesArgument,
     WithinOption,
@@ -265,14 +266,15 @@ def wait_for_log(
 def export_logs(
     context: typer.Context,
     folder: Annotated[Path, typer.Argument(metavar="FOLDER", help="A new or empty folder.")],
+    databases: DatabasesOption = False,
     as_json: AsJson = False,
 ) -> None:
-    """Save the logs, databases and state of all nodes, and the times of all faults."""
+    """Save the logs and the state of all nodes, and the order of changes and faults."""
     if folder.is_dir() and any(folder.iterdir()):
         raise LabError(f"{folder} is not empty.", "Choose a new folder.")
-    export(open_selected_lab(context), folder)
+    export(open_selected_lab(context), folder, databases=databases)
     files = sorted(path.relative_to(folder) for path in folder.rglob("*") if path.is_file())
-    answer(as_json, {"folder": folder, "files": files}, f"Logs and databases are in {folder}")
+    answer(as_json, {"folder": folder, "files": files}, f"The logs are in {folder}")
 
 
 def logs(

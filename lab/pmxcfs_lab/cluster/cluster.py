@@ -571,7 +571,7 @@ class Cluster:
     def note(self, what: str) -> None:
         """Add a line to `events`."""
         with suppress(FileNotFoundError), self.layout.events.open("a") as events:
-            events.write(f"{now()} {what}\n")
+            events.write(f"{now()} {' '.join(what.splitlines())}\n")
 
     def before_use(self) -> None:
         """Run before each use of the nodes. The pytest plugin heals deferred faults here."""

@@ -5,7 +5,7 @@ import os
 import re
 import shlex
 import shutil
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import redirect_stderr, redirect_stdout
 from dataclasses import dataclass, field, replace
 from itertools import chain, cycle, islice
@@ -25,12 +25,21 @@ from pmxcfs_lab.faults.fault import Fault, nodes_in, resolved
 from pmxcfs_lab.faults.links import LinkFault
 from pmxcfs_lab.faults.services import Hang, Kill, Stop
 from pmxcfs_lab.labfile import model
-from pmxcfs_lab.labfile.model import Copy, GuestsSpec, LabSpec, NodeSpec, RunSpec, ServiceSpec
+from pmxcfs_lab.labfile.model import (
+    CheckSpec,
+    Copy,
+    GuestsSpec,
+    LabSpec,
+    NodeSpec,
+    RunSpec,
+    ServiceSpec,
+)
 from pmxcfs_lab.labfile.reading import Document, Place
 from pmxcfs_lab.node.host import shareable
 from pmxcfs_lab.node.probe import NOT_REPLICATED
 from pmxcfs_lab.plan import NodePlan, Options, Plan, make_plan, named_node, port_number
 from pmxcfs_lab.provider import Capability, Provider
+from pmxcfs_lab.runs.checks import FUNCTION, Check, load_function
 from pmxcfs_lab.runs.scenario import Chaos, During, Scenario, require_no_repetition
 from pmxcfs_lab.runs.traffic import EVERYDAY, Command, Traffic
 
@@ -198,6 +207,39 @@ class LabFile:
             for node in plan.names
         }
 
+    def checks(self, plan: Plan) -> tuple[Check, ...]:
+        """Return the user's own invariants."""
+        found = []
+        for name, given in (self.spec.run or RunSpec()).checks.items():
+            spec = CheckSpec(given) if isinstance(given, str) else given
+            with self.document.at("run", "checks", name, "on"):
+                nodes = plan.select(spec.on)
+            with self.document.at("run", "checks", name, "function"):
+                if (spec.command is None) == (spec.function is None):
+                    raise LabError(f'The check "{name}" needs either "command" or "function".')
+                test = self._function(spec.function) if spec.function else spec.command or ""
+                times = (spec.every_s, spec.within_s)
+                found.append(
+                    Check(name, test, nodes, spec.when, *times, self.document.host_path("."))
+                )
+        return tuple(found)
+
+    def _function(self, text: str) -> Callable[..., object]:
+        if not (match := FUNCTION.fullmatch(text)):
+            raise LabError(f'"{text}" is not FILE.py:NAME.')
+        return load_function(self.document.host_path(match[1]), match[2])
+
+    def shared_folders(self, plan: Plan) -> tuple[str, ...]:
+        """Return the host folders that the nodes need: mounts, and those of programs and checks."""
+        folders = [service.directory for service in self.services(plan)]
+        folders += [self.document.host_path(".")] if self._has_check_commands else []
+        return (*self.spec.mounts, *shareable(folders))
+
+    @property
+    def _has_check_commands(self) -> bool:
+        checks = (self.spec.run or RunSpec()).checks.values()
+        return any(isinstance(each, str) or each.command for each in checks)
+
     def scenario(self, plan: Plan) -> Scenario:
         """Return the run that the file describes."""
         run = self.spec.run or RunSpec()
@@ -221,12 +263,14 @@ class LabFile:
             run.invariants,
             disk=any(kind.needs_disk for kind in kinds),
             root_disk=any(kind.needs_root_disk for kind in kinds),
+            checks=self.checks(plan),
         )
 
     def require_support(self, provider: Provider) -> None:
         """Raise LabError if the provider cannot share the file's folders."""
-        with self.document.at("mounts" if self.spec.mounts else "services"):
-            shares = self.spec.mounts or self.spec.services
+        place = "mounts" if self.spec.mounts else "services" if self.spec.services else "run"
+        with self.document.at(place):
+            shares = self.spec.mounts or self.spec.services or self._has_check_commands
             if shares and Capability.SHARED_FOLDERS not in provider.capabilities:
                 raise LabError(f"The provider {provider.name} cannot share folders with its nodes.")
 
@@ -352,12 +396,12 @@ class LabFile:
         return During(timed.at_s, timed.for_s, fault)
 
     def _traffic(self, run: RunSpec, plan: Plan) -> tuple[Traffic, ...]:
-        if run.traffic is None:
+        if run.traffic is None and not run.checks:
             return tuple(
                 kind for kind in EVERYDAY if set(map(plan.resolve, kind.on)) <= set(plan.names)
             )
         found: dict[str, Traffic] = {}
-        for at, item in enumerate(run.traffic):
+        for at, item in enumerate(run.traffic or ()):
             with self.document.at("run", "traffic", at, "on"):
                 if isinstance(item, str):
                     kind = model.WORKLOADS[item]

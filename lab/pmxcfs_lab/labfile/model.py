@@ -12,6 +12,7 @@ from pmxcfs_lab.faults.catalogue import CATALOGUE, FaultKind
 from pmxcfs_lab.plan import HOST_NAME, LINKS_MAX, NODES_MAX, TOKEN_MS, is_strict_by_default
 from pmxcfs_lab.providers.registry import NAMES
 from pmxcfs_lab.runs import traffic
+from pmxcfs_lab.runs.checks import When
 from pmxcfs_lab.runs.validators.catalogue import BY_NAME
 
 GUESTS_MAX = 20_000
@@ -236,6 +237,43 @@ class ChaosSpec(Section, frozen=True):
     ] = 0
 
 
+class CheckSpec(Section, frozen=True):
+    """An invariant of yours. It needs either `command` or `function`."""
+
+    command: Annotated[
+        str | None,
+        Meta(
+            description=(
+                "A shell command that runs on each node, in the folder of this file. It must exit "
+                "with 0, or with 75 if it cannot tell now."
+            )
+        ),
+    ] = None
+    function: Annotated[
+        str | None,
+        Meta(description="FILE.py:NAME, which is called on the host as NAME(lab, node)."),
+    ] = None
+    on: Annotated[SomeNodes, Meta(description="Its nodes. Default: all.")] = ()
+    when: Annotated[
+        When,
+        Meta(
+            description=(
+                "Check a node while it has quorum, always while /etc/pve is mounted, or only at "
+                "the end. Each check also runs after the last fault."
+            )
+        ),
+    ] = "quorate"
+    every_s: Annotated[float, Meta(description="The pause between rounds.", ge=0.01, le=3600)] = 1.0
+    within_s: Annotated[
+        float,
+        Meta(
+            description="A command's time limit, and for `end` the time to become true.",
+            ge=0.1,
+            le=3600,
+        ),
+    ] = 10.0
+
+
 class RunSpec(Section, frozen=True):
     """What `pmxcfs-lab run -f` does in this lab."""
 
@@ -252,7 +290,9 @@ class RunSpec(Section, frozen=True):
     seed: Annotated[
         int | None, Meta(description="Determines the traffic and random faults. Default: random.")
     ] = None
-    traffic: Annotated[tuple[Workload, ...] | None, Meta(description="Default: a mixture.")] = None
+    traffic: Annotated[
+        tuple[Workload, ...] | None, Meta(description="Default: a mixture, or none with `checks`.")
+    ] = None
     faults: tuple[TimedFault, ...] = ()
     chaos: Annotated[
         ChaosSpec | None,
@@ -264,6 +304,10 @@ class RunSpec(Section, frozen=True):
     invariants: Annotated[
         tuple[Invariant, ...], Meta(description="Default: all.", min_length=1)
     ] = ()
+    checks: Annotated[
+        dict[str, str | CheckSpec],
+        Meta(description="Your own invariants, by name. Each is a command or a check definition."),
+    ] = {}
 
 
 class LabSpec(Section, frozen=True):

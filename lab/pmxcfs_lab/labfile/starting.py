@@ -88,7 +88,7 @@ def start(
     services = file.services(plan)
     if services and stored.digest and services != own_services.stored(provider):
         raise LabError(f'Lab "{lab.name}" already exists with other services.', "Run `down` first.")
-    folders = (*file.spec.mounts, *shareable(service.directory for service in services))
+    folders = file.shared_folders(plan)
     # Resolve the image last: building it takes long, so other errors should come first.
     with file.document.at("image"):
         plan = replace(plan, options=replace(plan.options, image=lab.find_image(image)))

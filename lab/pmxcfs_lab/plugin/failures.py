@@ -10,23 +10,26 @@ import sys
 import threading
 from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
 from typing import Any
 
 import pytest
 
 from pmxcfs_lab.errors import LabError
-from pmxcfs_lab.evidence import export
+from pmxcfs_lab.evidence import Exported, export
 from pmxcfs_lab.lab import Lab
+from pmxcfs_lab.labfile.loading import LabFile
 
 
 class LabUnderTest(Lab):
     """A lab of the pytest plugin."""
 
     may_be_kept = False  # pytest has the option --pmxcfs-keep
+    saves_databases = False  # and the option --pmxcfs-databases
+    file = LabFile()  # what it was started from
     is_frozen = False  # it is being reported or kept, so no fault may end
 
     _error: BaseException | None = None
+    _evidence: Exported | None = None
     _postponed: tuple[Callable[[], None], ...] = ()
     _is_resuming = False
 
@@ -47,17 +50,19 @@ class LabUnderTest(Lab):
         is_failing = isinstance(error, Exception | pytest.fail.Exception)
         if is_failing and not self.is_frozen and self._error not in causes(error):
             self._error = error
-            shutil.rmtree(self._evidence, ignore_errors=True)
+            self._evidence = None
+            folder = self.folder / "at.failure"
+            shutil.rmtree(folder, ignore_errors=True)
             with suppress(LabError, OSError):
-                export(self, self._evidence)
+                self._evidence = export(self, folder, databases=self.saves_databases)
         if self.is_frozen or (is_failing and self.may_be_kept):
             self._postponed += (heal,)
         else:
             heal()
 
-    def evidence_of(self, error: BaseException | None) -> Path | None:
-        """Return the folder with the state from before this error led to any healing."""
-        return self._evidence if self._error in causes(error) and self._evidence.exists() else None
+    def evidence_of(self, error: BaseException | None) -> Exported | None:
+        """Return the state from before this error led to any healing."""
+        return self._evidence if self._error in causes(error) else None
 
     def was_healed_after(self, error: BaseException | None) -> bool:
         """Whether faults have ended since this error."""
@@ -86,10 +91,6 @@ class LabUnderTest(Lab):
             self.mark_logs()
             if not self.injected:
                 self.layout.events.unlink(missing_ok=True)
-
-    @property
-    def _evidence(self) -> Path:
-        return self.folder / "at.failure"
 
 
 def causes(error: BaseException | None) -> list[BaseException]:

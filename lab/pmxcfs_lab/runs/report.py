@@ -28,9 +28,12 @@ from pmxcfs_lab.runs.run_statistics import (
     sample_calls,
 )
 from pmxcfs_lab.runs.scenario import BY_NAME, CHAOS
+from pmxcfs_lab.runs.story import story_of
 from pmxcfs_lab.runs.validators import catalogue
 
 PAGE = Path(__file__).parent / "page"
+
+CHANGES_SHOWN_MAX = 200
 
 
 def write_report(folder: Path) -> Path:
@@ -73,7 +76,10 @@ def page(folder: Path) -> str:
         "inconclusive": [*map(_row_of, run.inconclusive)],
         "stalls": verdicts.describe_stalls(recording.stalls, duration_s),
         "advice": verdicts.ADVICE,
-        "invariants": [asdict(invariant) for invariant in invariants],
+        "invariants": [
+            asdict(each) for each in invariants if each.examined or each.excused or each.violated
+        ],
+        "story": story_of(recording, CHANGES_SHOWN_MAX),
         "tiles": tiles(calls, recording.faults, nodes),
         "choices": {
             "node": sorted({call.node for call in calls}),

@@ -9,6 +9,7 @@ from math import inf
 from pathlib import Path
 from typing import Any, Literal, TypeVar
 
+from pmxcfs_lab.cluster.changes import Change
 from pmxcfs_lab.faults.fault import nodes_in
 from pmxcfs_lab.runs import run_format
 from pmxcfs_lab.runs.host_stalls import Stalls
@@ -138,6 +139,7 @@ class FaultInterval(Interval):
         """Whether the fault affects this node. A fault that names no node affects all nodes."""
         named = nodes_in(self.fault) | set(re.findall(r'"(node\d+)"', json.dumps(self.fault)))
         is_harmless = self.kind == "held_lock" or self.kind.startswith("port_")  # to the daemons
+        is_harmless |= self.fault.get("service", "all") not in ("all", "pmxcfs", "corosync")
         return not is_harmless and (node in named or not named)
 
 
@@ -172,6 +174,7 @@ class Recording:
     final: FinalState
     logs: Mapping[str, Mapping[str, str]]  # texts of the nodes' log files, by node and file name
     stalls: Stalls = field(default_factory=Stalls)  # of the host
+    changes: Sequence[Change] = ()  # in /etc/pve, up to the first violation
 
     @property
     def spans(self) -> list[FaultInterval]:
@@ -201,12 +204,14 @@ def read_recording(folder: Path) -> Recording:
         node: {
             path.name: path.read_text(errors="replace")
             for path in sorted((folder / run_format.NODES / node).glob("*.log"))
+            if not path.name.startswith("service-")  # the user's programs may log what they like
         }
         for node in run.nodes
     }
     faults = spans_of(events, final.t)
     stalls = Stalls(run_format.read_stalls(folder))
-    return Recording(run, calls_of(history), samples, faults, final, logs, stalls)
+    changes = list(run_format.read_changes(folder))
+    return Recording(run, calls_of(history), samples, faults, final, logs, stalls, changes)
 
 
 def digests(tree: Mapping[str, Mapping[str, Any]]) -> dict[str, str]:

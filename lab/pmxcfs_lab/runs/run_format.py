@@ -14,6 +14,7 @@ from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 
+from pmxcfs_lab.cluster.changes import Change
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.host import private
 
@@ -24,6 +25,7 @@ HISTORY = "history.jsonl"  # one `CallEvent` per line
 OBSERVATIONS = "observations.jsonl"  # one `Observation` per line
 FAULTS = "faults.jsonl"  # one `FaultEvent` per line
 STALLS = "stalls.jsonl"  # one `Stall` per line
+CHANGES = "changes.jsonl"  # one `Change` per line, if an invariant was violated
 FINAL = "final.json"  # a `FinalState`
 NODES = "nodes"
 CLIENTS = "clients"
@@ -106,6 +108,9 @@ class Run:
     clients: dict[str, str] = field(default_factory=dict)  # those that must make a call: their node
     inconclusive: tuple[Violation, ...] = ()  # findings that a stall of the host can explain
     stalled_s: Seconds = 0.0  # the time that the host took away from the lab
+    checks: tuple[str, ...] = ()  # the names of the user's own invariants
+    own_clients: tuple[str, ...] = ()  # the user's clients, which may only fail because of a fault
+    daemons: tuple[str, ...] = ()  # as `Lab.daemons` has described them at the start
 
 
 @dataclass(frozen=True, slots=True)
@@ -240,6 +245,12 @@ class RunWriter(ExitStack):
         stalled_s = round(sum(stall.stalled_s for stall in stalls), 3)
         self._run = replace(self._run, stalled_s=stalled_s)
 
+    def changes(self, changes: Iterable[Change]) -> None:
+        """Record changes in /etc/pve whose times are Unix times."""
+        timed = (replace(one, t=round(one.t - self._run.started_unix_s, 3)) for one in changes)
+        lines = [msgspec.json.encode(one) + b"\n" for one in timed]
+        private.write(self.folder / CHANGES, b"".join(lines))
+
     def final(self, final: FinalState) -> None:
         """Record the final state of all nodes."""
         private.write(self.folder / FINAL, msgspec.json.encode(final) + b"\n")
@@ -328,6 +339,12 @@ def read_stalls(folder: Path) -> Iterator[Stall]:
     """Yield the stalls of the host. Aborted runs and those of earlier releases have none."""
     if (folder / STALLS).exists():
         yield from _read_lines(folder, STALLS, Stall)
+
+
+def read_changes(folder: Path) -> Iterator[Change]:
+    """Yield the changes that led to the first violation, if they were recorded."""
+    if (folder / CHANGES).exists():
+        yield from _read_lines(folder, CHANGES, Change)
 
 
 def _read_lines(folder: Path, name: str, record: type[Record]) -> Iterator[Record]:

@@ -3,14 +3,10 @@
 Source: docs/lab.md, "Runs".
 """
 
-import runpy
-import sys
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from math import inf
-from pathlib import Path
 from random import Random
-from traceback import extract_tb
 from typing import get_args
 
 from pmxcfs_lab.errors import LabError
@@ -20,6 +16,7 @@ from pmxcfs_lab.faults.fault import Fault, resolved
 from pmxcfs_lab.faults.services import Daemons, Kill, Stop
 from pmxcfs_lab.plan import Options, Plan
 from pmxcfs_lab.provider import Capability
+from pmxcfs_lab.runs.checks import Check, load_file
 from pmxcfs_lab.runs.traffic import (
     EVERYDAY,
     Claims,
@@ -37,6 +34,9 @@ QUIET_AT_THE_END_S = 15.0
 """The fault-free time at the end of a run with random faults; at most a quarter of the run."""
 
 LONGER = "Make the run longer, or `lasts_s` and `pause_s` shorter."
+
+Programs = Mapping[str, Sequence[str]]
+"""The names of the user's programs, by node."""
 
 Scheduled = tuple[float, float, Fault]
 """A fault's start and end, in seconds since the start of the run, and the fault."""
@@ -117,12 +117,14 @@ class Chaos:
         if QUIET_AT_THE_START_S + min(self.pause_s) / 2 + min(self.lasts_s) > _last_s(seconds):
             raise LabError(f"No random fault fits into {seconds:g} s.", LONGER)
 
-    def schedule(self, chance: Random, plan: Plan, seconds: float) -> tuple[During, ...]:
+    def schedule(
+        self, chance: Random, plan: Plan, seconds: float, programs: Programs | None = None
+    ) -> tuple[During, ...]:
         """Choose the random faults of a run. Equal arguments give an equal schedule."""
         found: list[During] = []
         at_s = QUIET_AT_THE_START_S + chance.uniform(*self.pause_s) / 2
         while True:
-            fault = catalogue.draw(chance, plan, self.kinds or None)
+            fault = catalogue.draw(chance, plan, self.kinds or None, programs)
             for_s, pause_s = chance.uniform(*self.lasts_s), chance.uniform(*self.pause_s)
             if at_s + for_s > _last_s(seconds):
                 return tuple(found)
@@ -173,6 +175,7 @@ class Scenario:
     disk: bool = False  # put the databases on a disk that can fail, if the provider supports it
     qdevice: bool = False  # the cluster has a quorum device
     root_disk: bool = False  # give each node a root disk, if the run has an image
+    checks: tuple[Check, ...] = ()  # your own invariants
 
     def __post_init__(self) -> None:
         _require_seconds("Scenario", seconds=self.seconds)
@@ -180,10 +183,18 @@ class Scenario:
         _require_tuple("Scenario", "validators", self.validators, str)
         if not isinstance(self.faults, Chaos):
             _require_tuple("Scenario", "faults", self.faults, During)
+        _require_tuple("Scenario", "checks", self.checks, Check)
+        names = [check.name for check in self.checks]
+        if twice := [name for name in names if names.count(name) > 1]:
+            raise LabError(f'Two checks are named "{twice[0]}".')
         if not isinstance(self.nodes, int):
             raise LabError(f"Scenario: nodes must be the number of nodes, not {self.nodes!r}.")
         for kind in self.traffic:
             _require_seconds(type(kind).__name__, every_s=kind.every_s)
+
+    def with_checks(self, checks: Iterable[Check]) -> "Scenario":
+        """Return this scenario with more of your invariants."""
+        return replace(self, checks=(*self.checks, *checks))
 
     def equip(self, options: Options, capabilities: Collection[Capability]) -> Options:
         """Add what the run needs to a lab's options, as far as the provider has it."""
@@ -197,15 +208,15 @@ class Scenario:
         )
 
     def schedule(
-        self, seed: int, plan: Plan, seconds: float
+        self, seed: int, plan: Plan, seconds: float, programs: Programs | None = None
     ) -> Sequence[tuple[float, float, Fault]]:
         """Return the run's faults as (start, end, fault), in chronological order.
 
-        Equal arguments give an equal schedule.
+        Equal arguments give an equal schedule. Random faults also hit `programs`.
         """
         faults = self.faults
         if isinstance(faults, Chaos):
-            faults = faults.schedule(Random(f"{seed}/faults"), plan, seconds)
+            faults = faults.schedule(Random(f"{seed}/faults"), plan, seconds, programs)
         spans = sorted((during.resolved() for during in faults), key=lambda span: span[:2])
         return [(begin_s, end_s, resolved(fault, plan)) for begin_s, end_s, fault in spans]
 
@@ -450,17 +461,7 @@ def find_scenario(text: str) -> Scenario:
         return BY_NAME[text]
     if not text.endswith(".py") and "/" not in text:
         raise LabError(f'There is no scenario "{text}".', f"Known: {', '.join(BY_NAME)}.")
-    if not Path(text).is_file():
-        raise LabError(f"There is no file {text}.")
-    path = str(Path(text).resolve())
-    sys.path.append(str(Path(path).parent))  # for the files beside it
-    try:
-        made = runpy.run_path(path).get("scenario")
-    except Exception as error:
-        lines = [step.lineno for step in extract_tb(error.__traceback__) if step.filename == path]
-        where = f"{text}, line {lines[-1]}" if lines else text
-        kind = "" if isinstance(error, LabError) else f"{type(error).__name__}: "
-        raise LabError(f"Cannot load {where}: {kind}{error}") from error
+    made = load_file(text).get("scenario")
     if not isinstance(made, Scenario):
         raise LabError(f"{text} defines no scenario.", "It must set `scenario = Scenario(...)`.")
     return made

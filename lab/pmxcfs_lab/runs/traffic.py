@@ -26,6 +26,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+from pmxcfs_lab.node.process_table import CLIENT, MARK
 from pmxcfs_lab.plan import IN_NESTED_KERNEL, references
 from pmxcfs_lab.runs import cache_consistency, text
 from pmxcfs_lab.runs.polling import GET_FILE, GET_GUESTS, GET_MEMBERS, GET_STATUS, SET_STATUS, poll
@@ -385,6 +386,7 @@ class Program(Traffic):
 
     path: str  # the file's path, which must also be valid on the nodes
     options: Mapping[str, Any] = field(default_factory=dict)  # becomes `session.order.options`
+    may_fail: bool = False  # a call may fail while there is no fault
 
     def run(self, session: Session) -> None:
         session.order = replace(session.order, options=dict(self.options))
@@ -398,10 +400,13 @@ class Command(Traffic):
     """Every node runs a shell line again and again. A call fails unless its exit status is 0."""
 
     line: str  # runs in /. A failure is recorded as ECANCELED
+    may_fail: bool = False  # it may fail while there is no fault
 
     def turn(self, session: Session) -> None:
         def work() -> None:
-            if subprocess.call(self.line, shell=True, stdin=subprocess.DEVNULL, stdout=sys.stderr):
+            marked = os.environ | {MARK: CLIENT}  # so that it is killed with its node
+            streams: dict[str, Any] = {"stdin": subprocess.DEVNULL, "stdout": sys.stderr}
+            if subprocess.call(self.line, shell=True, env=marked, **streams):
                 raise OSError(errno.ECANCELED, "the command has failed")
 
         session.call("command", self.line, work)

@@ -65,6 +65,12 @@ def describe_stalls(stalls: Stalls, duration_s: float) -> str | None:
     return f"{text}, in delays of less than a second."
 
 
+def finding_line(finding: Violation) -> str:
+    """Return a finding with its time, node and invariant."""
+    label = f"{finding.validator} (inconclusive)" if finding.is_inconclusive else finding.validator
+    return f"{finding.t:8.2f} s {finding.node or 'all'} {label}: {describe_finding(finding)}"
+
+
 def describe_finding(finding: Violation) -> str:
     """Return the text of a finding, with the stalled time if that can explain it."""
     if not finding.is_inconclusive or finding.validator == HOST:

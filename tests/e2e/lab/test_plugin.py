@@ -14,7 +14,7 @@ from pmxcfs_lab.faults.links import Isolate
 from pmxcfs_lab.host.record import existing_labs
 from pmxcfs_lab.lab import open_lab
 from pmxcfs_lab.provider import Capability, Service
-from pmxcfs_lab.runs.collecting import save_files
+from pmxcfs_lab.runs.collecting import save_databases
 
 pytestmark = pytest.mark.lab_has(Capability.NAMESPACES)
 
@@ -119,9 +119,9 @@ def test_a_cluster_that_cannot_be_repaired_is_replaced(pmxcfs_clusters):
 
 
 def test_failure_report_names_saved_logs_and_databases(tmp_path):
-    said = run_pytest(tmp_path, FAILS, "--show-capture=no")
+    said = run_pytest(tmp_path, FAILS, "--show-capture=no", "--pmxcfs-databases")
     assert "2 failed, 1 passed" in said
-    [folder] = map(Path, re.findall(r"Logs and databases are in (.*)", said))
+    [folder] = map(Path, re.findall(r"The logs are in (.*)", said))
     assert folder.parents[1] == tmp_path / "build/evidence"
     assert "ready" in (folder / "node1/pmxcfs.log").read_text()
     extract = ["extract", folder / "node1/config.db", tmp_path / "tree"]
@@ -213,14 +213,14 @@ def test_failing_custom_binary_is_reported_with_its_last_log_line(tmp_path):
     (tmp_path / "daemon").chmod(0o755)
     said = run_pytest(tmp_path, WAITS, "--pmxcfs-binary=1=daemon", "--pmxcfs-binary=2=daemon")
     assert "node1: pmxcfs exited 127. Its log ends with: no such library" in said
-    assert "Logs and databases are in" in said
+    assert "The logs are in" in said
 
 
 def test_a_node_starts_from_a_database_with_the_changes_in_its_logs(pmxcfs_clusters, tmp_path):
     crashed = pmxcfs_clusters.make(nodes=1, local=True)
     crashed.write("node1", "/etc/pve/file", b"precious")
     crashed.kill("node1")
-    save_files(crashed, "node1", tmp_path / "saved")
+    save_databases(crashed, "node1", tmp_path / "saved")
     pmxcfs_clusters.remove(crashed)
 
     lab = pmxcfs_clusters.make(nodes=1, databases={"node1": tmp_path / "saved/config.db"})
@@ -236,7 +236,7 @@ def test_does_not_start(pmxcfs_cluster): pass
 @pytest.mark.pmxcfs(nonsense=True)
 def test_has_a_wrong_setting(pmxcfs_cluster): pass
 """
-    [folder] = re.findall(r"Logs and databases are in (.*)", run_pytest(tmp_path, tests))
+    [folder] = re.findall(r"The logs are in (.*)", run_pytest(tmp_path, tests))
     assert folder.endswith("test_does_not_start")
 
 

@@ -78,7 +78,7 @@ def test_failing_custom_client_fails_the_run(tmp_path, monkeypatch):
     assert "Traceback" in (folder / "clients/program-node1.log").read_text()
     (violation,) = read_run(folder).violations
     assert (violation.validator, violation.node) == ("traffic", "node1")
-    assert (folder / "nodes/node1/config.db").exists()
+    assert (folder / "nodes/node1/pmxcfs.log").exists()
     assert [path for path in [folder, *folder.rglob("*")] if path.stat().st_mode & 0o077] == []
 
 

@@ -26,7 +26,7 @@ def fail(lab):
 def test_the_evidence_has_all_faults_and_only_serves_its_own_error(lab):
     with pytest.raises(pytest.fail.Exception) as caught:
         fail(lab)
-    status = (lab.evidence_of(caught.value) / "status").read_text()
+    status = lab.evidence_of(caught.value).text("")
     for words in ("node2: corosync down", "active fault: isolate", "injected kill node=node2"):
         assert words in status
     assert lab.evidence_of(AssertionError()) is None

@@ -7,7 +7,7 @@ import pytest
 from pmxcfs_lab.cluster import recovering
 from pmxcfs_lab.evidence import export, save_evidence
 from pmxcfs_lab.provider import Completed
-from pmxcfs_lab.runs.collecting import save_files
+from pmxcfs_lab.runs.collecting import save_databases, save_logs
 from pmxcfs_lab.runs.report import write_report
 from pmxcfs_lab.runs.run_format import NODES, Run, RunWriter
 
@@ -41,13 +41,14 @@ def umask():
 
 
 def save_earlier_evidence(lab, folder):
-    export(lab, lab.folder / "earlier")
-    save_evidence(lab, folder.parent, folder.name, lab.folder / "earlier")
+    earlier = export(lab, lab.folder / "earlier", databases=True)
+    save_evidence(lab, folder.parent, folder.name, earlier)
 
 
 def record_run(lab, folder):
     with RunWriter(folder, Run(1, PLAN.names, "paper", "", 0.0)) as writer:
-        save_files(lab, "node1", folder / NODES / "node1")
+        save_logs(lab, "node1", folder / NODES / "node1")
+        save_databases(lab, "node1", folder / NODES / "node1")
         writer.stalls([])
         writer.finish("ok", 1.0)
     write_report(folder)
@@ -80,7 +81,7 @@ def test_everything_is_private_from_its_creation(lab, tmp_path, umask, monkeypat
 def test_an_export_into_a_public_folder_is_private(lab, tmp_path, umask):
     folder = tmp_path / "public"
     folder.mkdir(0o755)
-    export(lab, folder)
+    export(lab, folder, databases=True)
     assert (folder / "node1/config.db").read_bytes() == SECRET
     assert (mode(folder), mode(folder / "node1"), mode(folder / "status")) == (0o755, 0o700, 0o600)
 

@@ -1,0 +1,225 @@
+"""Reads what has changed in /etc/pve from the nodes' histories, and words it without secrets.
+
+Each node records the changes that it applies, so together they also know those of a node that was
+killed or cut off. The C daemon records none: its database only tells each file's last change.
+"""
+
+import difflib
+import io
+import os
+import re
+import sqlite3
+import tarfile
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, closing, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+from pmxcfs.core.history.db_reader import READ_ERRORS, History, Revision
+from pmxcfs.core.pve.secrets import is_private_file, without_secrets
+from pmxcfs_lab.errors import LabError
+from pmxcfs_lab.eventually import PATIENCE
+from pmxcfs_lab.plan import Plan
+from pmxcfs_lab.provider import Provider, on_all
+
+COPIED_WITHIN_S = 10.0 * PATIENCE
+CHANGES_MAX = 2000
+COMPARED_BYTES_MAX = 65536
+SUMMARY_CHARACTERS_MAX = 100
+
+SAME_MOMENT_S = 0.05
+"""Nodes apply one change at slightly different times. Within this, the tree's version decides."""
+
+FLUSH = """
+import _socket
+connection = _socket.socket(_socket.AF_UNIX)
+connection.settimeout(2)
+connection.connect("/run/pve-cluster/control.sock")
+connection.sendall(b'{"version": 1, "request": "history"}\\n')
+connection.recv(4096)
+"""
+PACK = """
+"$1" -ISc "$2" 2>/dev/null
+cd /var/lib/pve-cluster && tar -cf - --ignore-failed-read "$3" "$3-wal"
+"""
+
+LAST_CHANGES = """
+WITH RECURSIVE entries (inode, version, writer, mtime, type, path) AS (
+    SELECT inode, version, writer, mtime, type, name FROM tree WHERE parent = 0 AND inode != 0
+    UNION ALL
+    SELECT tree.inode, tree.version, tree.writer, tree.mtime, tree.type, path || '/' || name
+    FROM tree JOIN entries ON tree.parent = entries.inode
+) SELECT mtime, writer, path FROM entries WHERE type = 8 AND mtime >= ? ORDER BY version
+"""
+
+LAST_CHANGE = "last change of"
+NO_HISTORY = (
+    "No node keeps a history, as Python pmxcfs does, so only each file's last change is known."
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """One change of an entry of /etc/pve."""
+
+    t: float  # Unix time. In a run's folder, seconds since its start, or before it
+    node: str
+    program: str  # empty if unknown
+    action: str
+    path: str
+    summary: str = ""  # what became of the content, or the new path of a rename
+
+    @property
+    def text(self) -> str:
+        """The change in words, without its time and author."""
+        return f"{self.action} {self.path}{f': {self.summary}' if self.summary else ''}"
+
+
+def read_changes(
+    provider: Provider,
+    until_unix_s: float,
+    is_wanted: Callable[[str], bool] = lambda _: True,
+) -> list[Change]:
+    """Return the last changes since the lab was started or reset, in the cluster's order."""
+    mark = provider.layout.mark
+    since_unix_s = float(mark.read_text()) if mark.exists() else 0.0
+    plan = provider.plan
+    with ExitStack() as stack:
+        # The copies contain secrets, so they stay in the lab's own folder.
+        scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=provider.layout.state)))
+        paths = on_all(plan.names, lambda node: _copy(provider, node, "history.db", scratch))
+        found: dict[tuple[object, ...], tuple[Revision, History]] = {}
+        has_history = False
+        for path in filter(None, paths.values()):
+            with suppress(*READ_ERRORS):  # the daemon has written to it while it was copied
+                history = stack.enter_context(closing(History(path)))
+                for one in history.revisions(since_ms=int(since_unix_s * 1000)):
+                    key = (one.writer, one.version, one.action, one.path)
+                    if not one.is_sync and (key not in found or not found[key][0].author.program):
+                        found[key] = (one, history)
+                has_history = True
+        if not has_history:
+            changes = _last_changes(provider, since_unix_s, scratch)
+            return [each for each in changes if is_wanted(each.path)][-CHANGES_MAX:]
+        chosen = [
+            (one, history)
+            for one, history in found.values()
+            if since_unix_s <= one.time_ms / 1000 <= until_unix_s
+            and one.action != "missed"
+            and is_wanted(_printable(one.target or one.path))
+        ]
+        ordered = _in_order(chosen)[-CHANGES_MAX:]
+        return [_change_of(plan, one, history) for one, history in ordered]
+
+
+def concerned(changes: Sequence[Change], text: str) -> list[Change]:
+    """Return the changes of the files that a text names, by their path or their name."""
+    paths = {each.path for each in changes}
+    named = {path for path in paths if is_named(path, text)}
+    return [each for each in changes if each.path in named]
+
+
+def is_named(path: str, text: str) -> bool:
+    """Whether a text has a path, or the name at its end as a word that is not only a number."""
+    name = path.rpartition("/")[2]
+    word = path if name.isdigit() else name
+    return word in text and bool(re.search(rf"(?<![\w.-]){re.escape(word)}(?![\w-])", text))
+
+
+def _copy(provider: Provider, node: str, name: str, scratch: Path) -> Path | None:
+    """Copy a node's SQLite database with its log. Return None if it has none, or is stuck."""
+    with suppress(LabError, tarfile.TarError):
+        argv = ("sh", "-c", PACK, "sh", provider.python, FLUSH, name)
+        packed = provider.exec(node, *argv, timeout_s=COPIED_WITHIN_S).stdout
+        with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
+            for member in archive:
+                if member.name in (name, f"{name}-wal") and (file := archive.extractfile(member)):
+                    (scratch / f"{node}.{member.name}").write_bytes(file.read())
+    path = scratch / f"{node}.{name}"
+    return path if path.exists() else None
+
+
+def _last_changes(provider: Provider, since_unix_s: float, scratch: Path) -> list[Change]:
+    plan = provider.plan
+    for node in plan.names:
+        if path := _copy(provider, node, "config.db", scratch):
+            with suppress(sqlite3.Error), closing(sqlite3.connect(path)) as connection:
+                connection.text_factory = _printable
+                rows = connection.execute(LAST_CHANGES, (int(since_unix_s),)).fetchall()
+                return [  # an mtime has whole seconds
+                    Change(max(mtime, since_unix_s), _name_of(plan, writer), "", LAST_CHANGE, name)
+                    for mtime, writer, name in rows
+                ]
+    return []
+
+
+def _in_order(rows: Sequence[tuple[Revision, History]]) -> list[tuple[Revision, History]]:
+    """Sort by time, and by version where the times are too close to tell."""
+    groups: list[list[tuple[Revision, History]]] = []
+    for row in sorted(rows, key=lambda row: row[0].time_ms):
+        if groups and row[0].time_ms - groups[-1][-1][0].time_ms < 1000 * SAME_MOMENT_S:
+            groups[-1].append(row)
+        else:
+            groups.append([row])
+    ordered = []
+    for group in groups:
+        by_version = sorted(group, key=lambda row: (row[0].version, row[0].action == "rename"))
+        for (timed, _), (one, history) in zip(group, by_version, strict=True):
+            ordered.append((one._replace(time_ms=timed.time_ms), history))
+    return ordered
+
+
+def _change_of(plan: Plan, one: Revision, history: History) -> Change:
+    program = _printable(os.fsencode(one.author.program or ""))
+    change = Change(
+        one.time_ms / 1000, _name_of(plan, one.writer), program, one.action, _printable(one.path)
+    )
+    if one.target is not None:
+        return replace(change, summary=f"to {_printable(one.target)}")
+    if one.action not in ("create", "write"):
+        return change
+    with suppress(*READ_ERRORS):
+        old = history.content(one.replaced) if one.replaced else b""
+        new = history.content(one.digest)
+        return replace(change, summary=summarise(one.path, old, new))
+    return change
+
+
+def summarise(path: bytes, old: bytes | None, new: bytes | None) -> str:
+    """Return the difference of two contents in one line, without secrets. None is unknown."""
+    if is_private_file(path, old or b"") or is_private_file(path, new or b""):
+        return "(private)"
+    if old is None or new is None:
+        return ""
+    if old == new:
+        return "the same content again" if new else "empty"
+    if max(len(old), len(new)) > COMPARED_BYTES_MAX:
+        return f"{len(old)} -> {len(new)} bytes"
+    text = ", ".join(_differences(*without_secrets(path, old, new))) or "line ends changed"
+    is_long = len(text) > SUMMARY_CHARACTERS_MAX
+    return f"{text[:SUMMARY_CHARACTERS_MAX]} ..." if is_long else text
+
+
+def _differences(old: bytes, new: bytes) -> Iterator[str]:
+    before, after = (
+        [_printable(line.strip()) for line in text.splitlines()] for text in (old, new)
+    )
+    for tag, start, end, new_start, new_end in difflib.SequenceMatcher(
+        None, before, after
+    ).get_opcodes():
+        if tag == "replace" and end - start == new_end - new_start:
+            pairs = zip(before[start:end], after[new_start:new_end], strict=True)
+            yield from (f"{one} -> {other}" for one, other in pairs)
+        elif tag != "equal":
+            yield from (f"-{line}" for line in before[start:end])
+            yield from (f"+{line}" for line in after[new_start:new_end])
+
+
+def _name_of(plan: Plan, node_id: int | None) -> str:
+    return plan.resolve(f"node{node_id}") if node_id else ""
+
+
+def _printable(raw: bytes) -> str:
+    text = raw.decode(errors="backslashreplace")
+    return "".join(each if each.isprintable() else repr(each)[1:-1] for each in text)
