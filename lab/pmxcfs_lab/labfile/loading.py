@@ -233,7 +233,9 @@ class LabFile:
         """Return the host folders that the nodes need: mounts, and those of programs and checks."""
         folders = [service.directory for service in self.services(plan)]
         folders += [self.document.host_path(".")] if self._has_check_commands else []
-        return (*self.spec.mounts, *shareable(folders))
+        traffic = self._traffic(self.spec.run or RunSpec(), plan)
+        folders += [kind.directory for kind in traffic if isinstance(kind, Command)]
+        return (*self.spec.mounts, *shareable(dict.fromkeys(folders)))
 
     @property
     def _has_check_commands(self) -> bool:
@@ -410,6 +412,8 @@ class LabFile:
                 plan.select(kind.on)
                 if isinstance(kind, Command) and not kind.line.strip():
                     raise LabError("A command needs a line.", "Write {kind: command, line: ...}.")
+                if isinstance(kind, Command) and not kind.directory:
+                    kind = replace(kind, directory=self.document.host_path("."))
             if kind.title in found:  # two clients of one name would share their files
                 kind = replace(kind, name=f"{kind.title}.{at + 1}")
             found[kind.title] = kind

@@ -52,6 +52,7 @@ WORKLOADS: dict[str, traffic.Traffic] = {
 WORKLOAD_TYPES: dict[str, object] = {
     "on": SomeNodes,
     "name": Word,
+    "directory": HostPath,
     "vmids": Annotated[tuple[Vmid, ...], Meta(min_length=1)],
     "names": Annotated[tuple[Word, ...], Meta(min_length=1)],
     **dict.fromkeys(("every_s", "hold_s"), Seconds),

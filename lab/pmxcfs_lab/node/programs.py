@@ -33,6 +33,14 @@ IN_FOLDER = ("sh", "-c", 'cd "$0" && exec "$@"')
 """Changes the folder in the child, since the agent must not wait for a mount that hangs."""
 
 IS_MOUNTED = "cat /etc/pve/.version"
+QUORUM_POLLS = round(100 * PATIENCE)
+HAS_BOOTED = f"""
+{IS_MOUNTED} && for _ in $(seq {QUORUM_POLLS}); do
+    stat -c %A /etc/pve/local | grep -q ^l.w && break; sleep 0.1
+done && {IS_MOUNTED}
+"""
+"""Also waits up to 10 s for quorum, so that no race with corosync decides what a program sees."""
+
 PROBE_PAUSE_S = 0.1 * PATIENCE
 RESTART_PAUSE_S = 1.0
 STOPPED_WITHIN_S = 10.0 * PATIENCE
@@ -75,6 +83,7 @@ class _Program:
     phase: str = DOWN
     is_named: bool = False  # it was last stopped or frozen by its name, and not with its node
     is_frozen: bool = False
+    mount_probe: str = HAS_BOOTED  # ends the phase `waiting`
     starts_again: bool = False  # as soon as it has stopped
     token: str = ""  # the value of MARK, which is new for each start
     pid: int = 0
@@ -140,6 +149,8 @@ class Programs:
         for program in self._chosen(names):
             if names is None and program.is_named:
                 continue
+            if program.phase in (STOPPING, DOWN):
+                program.mount_probe = HAS_BOOTED if names is None else IS_MOUNTED
             if program.phase == STOPPING:
                 program.starts_again = True
             elif program.phase == DOWN:
@@ -232,7 +243,9 @@ class Programs:
             if program.phase == STARTING:
                 self._probe(program, str(program.definition.ready))
             elif program.phase == WAITING and is_first:
-                self._probe(program, IS_MOUNTED if program.definition.needs_mount else "true")
+                self._probe(
+                    program, program.mount_probe if program.definition.needs_mount else "true"
+                )
             is_first = is_first and program.phase not in (WAITING, STARTING)
 
     # Steps
@@ -330,6 +343,7 @@ class Programs:
         self._say(program, f"exited with status {program.exit_status}")
         program.is_frozen = program.is_named = False
         if program.definition.restarts:
+            program.mount_probe = IS_MOUNTED
             self._enter(program, WAITING, RESTART_PAUSE_S)
             return
         self._enter(program, EXITED)

@@ -128,8 +128,7 @@ def draw(
         timelines.insert(1, _stall_plot(x, recording.stalls.all))
     below = [
         *([_renewal_plot(x, recording.run.nodes, calls)] if recording.calls_named(RENEW) else []),
-        _client_plot(x, source),
-        _latency_plot(x, source, slices),
+        *([_client_plot(x, source), _latency_plot(x, source, slices)] if calls else []),
         _version_plot(x, recording.run.nodes, recording.observations),
     ]
     line: Style = {"dimension": "height", "line_color": VIOLATION}
@@ -153,7 +152,7 @@ def draw(
     for plot, mark in product([*timelines, *below], marks):
         plot.add_layout(mark)
     return gridplot(
-        [*timelines, _overview(x, slices, end), *below],
+        [*timelines, *([_overview(x, slices, end)] if calls else []), *below],
         ncols=1,
         sizing_mode="stretch_width",
         toolbar_options={"logo": None},

@@ -128,13 +128,16 @@ def tiles(
     synced_s = sum(part.length_s for part in nodes if part.condition == SYNCED)
     silent_s = sum(part.length_s for part in nodes if part.condition == NO_ANSWER)
     silence = f"; no answer in {_percentage(silent_s, whole_s)}" if silent_s else ""
-    return [
+    of_calls = [
         (f"{total:,}", "calls", f"of {len({call.client for call in calls})} clients"),
         (f"{outcomes['ok']:,}", "ok", _percentage(outcomes["ok"], total)),
         (f"{outcomes['fail']:,}", "failed", _percentage(outcomes["fail"], total)),
         (f"{open_:,}", "without a result", f"{outcomes['unanswered']:,} never answered"),
         (median, "median", "of ok calls"),
         (late, "99th percentile", f"slowest {slowest}"),
+    ]
+    return [
+        *(of_calls if calls else ()),
         (f"{len(faults) - refused}", "faults", f"{refused} refused"),
         (_percentage(synced_s, whole_s) or "-", "in sync", f"of the nodes' time{silence}"),
     ]

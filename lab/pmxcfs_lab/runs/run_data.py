@@ -123,10 +123,16 @@ class FaultInterval(Interval):
 
     @property
     def title(self) -> str:
-        """The fault's kind, and its nodes if it has any: `kill node3`."""
+        """The fault's kind, and its nodes if it has any: `kill node3`, or `kill agent on node3`."""
         some = self.fault.get("one") or self.fault.get("nodes") or ()
         groups = " | ".join(map(", ".join, self.fault.get("groups") or [some]))
-        return f"{self.kind} {self.fault.get('node') or groups}".strip()
+        program = f"{self.fault['service']} on " if self.hits_a_program else ""
+        return f"{self.kind} {program}{self.fault.get('node') or groups}".strip()
+
+    @property
+    def hits_a_program(self) -> bool:
+        """Whether the fault only concerns one of the user's programs."""
+        return self.fault.get("service", "all") not in ("all", "pmxcfs", "corosync")
 
     @property
     def details(self) -> str:
@@ -139,8 +145,7 @@ class FaultInterval(Interval):
         """Whether the fault affects this node. A fault that names no node affects all nodes."""
         named = nodes_in(self.fault) | set(re.findall(r'"(node\d+)"', json.dumps(self.fault)))
         is_harmless = self.kind == "held_lock" or self.kind.startswith("port_")  # to the daemons
-        is_harmless |= self.fault.get("service", "all") not in ("all", "pmxcfs", "corosync")
-        return not is_harmless and (node in named or not named)
+        return not (is_harmless or self.hits_a_program) and (node in named or not named)
 
 
 def spans_of(events: Iterable[FaultEvent], end_s: float) -> list[FaultInterval]:

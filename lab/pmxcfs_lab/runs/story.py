@@ -8,6 +8,7 @@ from pmxcfs_lab.runs.run_data import HEALED, Recording
 from pmxcfs_lab.runs.run_format import Violation
 
 CHANGES_SHOWN_MAX = 30
+VIOLATION_CHARACTERS_MAX = 160
 
 FAULT, VIOLATION, CHANGE = "fault", "violation", "change"
 
@@ -68,12 +69,13 @@ def story_of(recording: Recording, shown_max: int = CHANGES_SHOWN_MAX) -> Story 
     if not (recording.changes and recording.run.violations):
         return None
     first = recording.run.violations[0]
-    events = [Moment(first.t, VIOLATION, first.text.partition("\n")[0])]
+    events = [Moment(first.t, VIOLATION, " ".join(first.text.split())[:VIOLATION_CHARACTERS_MAX])]
     for span in recording.spans:
-        words = f"{span.title} ({span.details})" if "service" in span.fault else span.title
+        has_details = span.details and not span.hits_a_program
+        words = f"{span.title} ({span.details})" if has_details else span.title
         events.append(Moment(span.began_s, FAULT, words))
         if span.state == HEALED:
-            events.append(Moment(span.ended_s, FAULT, f"healed {words}"))
+            events.append(Moment(span.ended_s, FAULT, f"healed {span.title}"))
     earlier = [each for each in events if each.t <= first.t]
     return tell(recording.changes, earlier, subject_of(first, recording), shown_max)
 

@@ -399,14 +399,16 @@ class Program(Traffic):
 class Command(Traffic):
     """Every node runs a shell line again and again. A call fails unless its exit status is 0."""
 
-    line: str  # runs in /. A failure is recorded as ECANCELED
+    line: str  # a failure is recorded as ECANCELED
     may_fail: bool = False  # it may fail while there is no fault
+    directory: str = ""  # where it runs. Default: the lab file's folder if nodes see it, or else /
 
     def turn(self, session: Session) -> None:
         def work() -> None:
             marked = os.environ | {MARK: CLIENT}  # so that it is killed with its node
+            folder = self.directory if self.directory and Path(self.directory).is_dir() else "/"
             streams: dict[str, Any] = {"stdin": subprocess.DEVNULL, "stdout": sys.stderr}
-            if subprocess.call(self.line, shell=True, env=marked, **streams):
+            if subprocess.call(self.line, shell=True, env=marked, cwd=folder, **streams):
                 raise OSError(errno.ECANCELED, "the command has failed")
 
         session.call("command", self.line, work)

@@ -134,8 +134,9 @@ def test_the_users_invariant_decides_the_verdict_and_the_report_tells_why(tmp_pa
 
 def test_a_command_that_fails_without_a_fault_and_an_exit_are_violations(tmp_path):
     line = "if [ -e /etc/pve/odd ]; then rm /etc/pve/odd; else touch /etc/pve/odd; false; fi"
+    (tmp_path / "odd.sh").write_text(line)
     traffic = [
-        {"kind": "command", "line": line, "every_s": 0.1},
+        {"kind": "command", "line": "sh odd.sh", "every_s": 0.1},
         {"kind": "command", "line": line.replace("odd", "may"), "name": "may", "may_fail": True},
     ]
     done = run(tmp_path, nodes=1, services={"agent": "sleep 2"}, seconds=3, traffic=traffic)

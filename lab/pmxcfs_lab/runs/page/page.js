@@ -15,7 +15,7 @@ function follow() {
   const form = document.getElementById("filters");
   const find = (name) => Bokeh.documents[0].get_model_by_name(name);
   for (const list of form.elements) list.value = chosen().get(list.name) ?? "";
-  find("calls").change.emit();
+  find("calls")?.change.emit();
   find("moment").visible = chosen().has("t");
   if (chosen().has("t")) {
     const moment = 1000 * Number(chosen().get("t"));
