@@ -177,7 +177,7 @@ def _user_units(line):
 def meaning(unit, text):
     """Return a unit's text without the order of its lists, which Proxmox shuffles."""
     if text and unit[0] in SECTION_FILES:
-        return sorted(sorted(re.split(r"[ ,]", line.strip())) for line in text.splitlines())
+        return repr(sorted(sorted(re.split(r"[ ,]", line.strip())) for line in text.splitlines()))
     return text
 
 
