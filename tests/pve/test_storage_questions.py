@@ -10,6 +10,7 @@ from pmxcfs_lab.plan import make_plan
 
 from pmxcfs.tools.system.perl import START_S_MAX
 from pmxcfs.tools.system.volumes import ANSWER_S_MAX
+from tests.pve.ssh import CLIENT, SERVER
 from tests.support.login_shell import CTL
 
 pytestmark = pytest.mark.needs("root", "fuse", "corosync", "perl")
@@ -20,17 +21,6 @@ CREATE_IMAGE = f"mkdir -p /run/own/images/100; truncate -s 1M {IMAGE}"
 STORAGES = """
 mkdir -p /run/own priv nodes/node1/qemu-server nodes/node2/qemu-server
 printf 'dir: %s\\n\\tpath /run/%s\\n\\tcontent images\\n\\n' own own nas nas >storage.cfg
-"""
-CLIENT = """
-ssh-keygen -q -t ed25519 -N '' -f /run/key; cp /run/key.pub priv/authorized_keys
-printf 'IdentityFile /run/key\\nIdentitiesOnly yes\\n' >/etc/ssh/ssh_config.d/test.conf
-"""
-SERVER = """
-id sshd || useradd --system sshd
-mkdir -p /run/sshd; ssh-keygen -q -t ed25519 -N '' -f /run/key
-echo "node2 $(cat /run/key.pub)" >nodes/node2/ssh_known_hosts
-{sshd} -f /dev/null -h /run/key -o AuthorizedKeysFile=/etc/pve/priv/authorized_keys \
-    -o StrictModes=no -o PidFile=/run/sshd.pid -o "SetEnv PERL5LIB=$PERL5LIB" -o UsePAM=yes
 """
 HANG = """
 exec 3<>/dev/fuse; mkdir /run/nas/images

@@ -8,6 +8,7 @@ from pmxcfs.core.pve.answers import Complaint, Dropped, Verdicts
 from pmxcfs.core.pve.files import Role, Syntax, kind_of
 from pmxcfs.core.pve.guest_config import DISK
 from pmxcfs.core.pve.guests import guest_of
+from pmxcfs.core.pve.needs import Configuration
 from pmxcfs.core.pve.printed_config import MASK
 from pmxcfs.core.pve.sections import sections_of
 from pmxcfs.core.tree.guests import parse_guest_path
@@ -19,18 +20,20 @@ from pmxcfs.tools.planner.plan import Files
 def check_verdicts(trees: Comparison) -> Iterator[Decision]:
     """Yield the complaints that the planned files get, and the ones that they replace do not."""
     read = trees.context.read
-    written = {x: trees.after.files[x] for x in sorted(trees.paths) if trees.after.files.get(x)}
-    written = {x: text for x, text in written.items() if text != _text_before(trees, x)}
-    if read is None or not written:
+    changed = {x: trees.after.files[x] for x in sorted(trees.paths) if trees.after.files.get(x)}
+    changed = {x: text for x, text in changed.items() if text != _text_in(trees.present, x)}
+    if read is None or not changed:
         return
-    verdicts = read(written)
+    verdicts = read(changed)
+    written = {x: text for x, text in changed.items() if text != _text_in(trees.before, x)}
     yield from _unchecked(trees, [path for path in written if path not in verdicts], verdicts)
-    for subject, complaint in _new_complaints(trees, written, read):
-        is_tolerated = _is_better_than_nothing(trees, subject, complaint)
-        kind = Kind.NOTE if is_tolerated else Kind.WARNING
-        reason = Finding.PARSER_WARNS if is_tolerated else Finding.REJECTED
-        yield kind.of(subject, reason, [_text_of(complaint)])
-    for subject, complaint in _new_complaints(trees, written, trees.context.read_warnings):
+    for subject, complaint in _new_complaints(trees, trees.before, written, read):
+        if _is_better_than_nothing(trees, subject, complaint):
+            yield Kind.NOTE.of(subject, Finding.PARSER_WARNS, [_text_of(complaint)])
+        else:
+            yield Kind.WARNING.of(subject, Finding.REJECTED, [_text_of(complaint)])
+    warnings = _new_complaints(trees, trees.present, changed, trees.context.read_warnings)
+    for subject, complaint in warnings:
         yield Kind.NOTE.of(subject, Finding.PARSER_WARNS, [_text_of(complaint)])
 
 
@@ -40,7 +43,7 @@ def check_masks(trees: Comparison) -> Iterator[Decision]:
         text = trees.after.files.get(path, b"")
         if kind_of(path).syntax is Syntax.OPAQUE or not MASK.search(text):
             continue
-        known = {*_text_before(trees, path).split(b"\n")}
+        known = {*_text_in(trees.before, path).split(b"\n")}
         names = _names_by_line(path, text)
         for number, line in enumerate(text.split(b"\n")):
             if MASK.search(line) and line not in known:
@@ -63,10 +66,10 @@ def _is_parsed(path: bytes) -> bool:
 
 
 def _new_complaints(
-    trees: Comparison, written: Files, read: Callable[[Files], Verdicts]
+    trees: Comparison, old: Configuration, written: Files, read: Callable[[Files], Verdicts]
 ) -> Iterator[tuple[Subject, Complaint]]:
     verdicts = read(written)
-    earlier = {path: _text_before(trees, path) for path in written if verdicts.get(path)}
+    earlier = {path: _text_in(old, path) for path in written if verdicts.get(path)}
     replaced = {path: text for path, text in earlier.items() if text}
     old_verdicts = read(replaced) if replaced else {}
     for path, text in earlier.items():
@@ -100,9 +103,9 @@ def _text_of(complaint: Complaint) -> str:
     return f"line {complaint.line}: {complaint.reason}" if complaint.line else complaint.reason
 
 
-def _text_before(trees: Comparison, path: bytes) -> bytes:
+def _text_in(tree: Configuration, path: bytes) -> bytes:
     guest = parse_guest_path(path)
-    return trees.before.guest(guest.vmid) if guest else trees.before.files.get(path, b"")
+    return tree.guest(guest.vmid) if guest else tree.files.get(path, b"")
 
 
 def _keyed(text: bytes, complaints: Sequence[Complaint]) -> list[tuple[object, Complaint]]:

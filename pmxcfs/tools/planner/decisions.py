@@ -321,8 +321,8 @@ class Reason(Enum):
         "pmxcfs-ctl restore {backup} WHAT"
     )
     LATER_CHANGE_UNKNOWN = (
-        "changed after the backup, but the history no longer has the content, so the backup's "
-        "returns: {subjects}. Repeat these changes"
+        "changed after the backup, but the history does not have the content, as for any secret in "
+        "use: {subjects}. The backup's version returns, so repeat these changes"
     )
     NO_LATER_CHANGES = (
         "what has changed since the backup, since the database is lost and no history continues "

@@ -24,6 +24,7 @@ from pmxcfs.core.pve.printed_config import MASK
 from pmxcfs.core.pve.references import managed_guests
 from pmxcfs.core.terminal.output import join_words
 from pmxcfs.core.tree.guests import parse_guest_path
+from pmxcfs.tools.executor.dialogue import Dialogue
 from pmxcfs.tools.explain.cluster_view import addresses_of
 from pmxcfs.tools.explain.no_answer import c_host_problems
 from pmxcfs.tools.planner.decisions import Decision, Kind, Reason
@@ -175,10 +176,24 @@ def check_silent(status: NodeReport, conf: bytes, name: str) -> list[Decision]:
 def _unreachable(addresses: Mapping[str, Iterable[str]]) -> list[Decision]:
     """Return a decision for each host whose silence means nothing."""
     return [
-        Kind.UNCHECKED.of(name, Reason.NO_ROUTE)
+        Kind.UNCHECKED.of(name, Reason.NO_ROUTE, sorted({*addresses[name]}))
         for name in sorted(addresses)
         if not any(peers.has_route(str(ip)) for each in addresses[name] for ip in resolve(each))
     ]
+
+
+def refuse_unasked(unchecked: Iterable[Decision], dialogue: Dialogue) -> None:
+    """Fail if ``--yes`` would stand in for a probe that this host's network did not let through.
+
+    The operator has counted on that probe, and must read that there was none.
+    """
+    for each in unchecked if dialogue.assume_yes and not dialogue.is_dry_run else ():
+        if each.reason is Reason.NO_ROUTE and each.details and each.subject != host_name():
+            raise CommandError(
+                f"this host has no route to {each.subject!s} ({', '.join(each.details)}), and so "
+                "cannot check that it is off. Set up the network. Or check that machine yourself, "
+                "and run the command without --yes"
+            )
 
 
 def refuse_giving_away(plan: Plan, me: str) -> None:

@@ -97,6 +97,7 @@ def restore_alone(
         guards.refuse_cluster(here, source)
     origin = whole_host.origin_of(source, here.name, node)
     unchecked = guards.check_alone(here, source, origin, reinstalled)
+    guards.refuse_unasked(unchecked, dialogue)
     source, later = observing.rolled_forward(here, source)
     links = {}
     if source.conf:

@@ -70,7 +70,7 @@ def move_node(
 
     The command refuses to run if OLD shows any sign of life. However, a host that is cut off from
     the network looks dead, and still runs its guests: check that it is powered off. --yes
-    skips the question about this.
+    skips the question about this, unless this host has no route to OLD's address.
 
     If the command is interrupted, run it again. It prints a command that reverts the move, unless
     it has moved a replicated guest. Such a guest can only be moved back by migrating it.
@@ -123,6 +123,7 @@ def _move(
         return plan
 
     plan = make_plan(probes=True)
+    guards.refuse_unasked(plan.decisions, dialogue)
     for path in sorted(RRD_DIR.glob(f"*/{old}")):
         plan.decisions.append(Kind.NOTE.of(bytes(path), Reason.GRAPHS_STAY, old=old))
     if is_rename and is_proxmox_host():

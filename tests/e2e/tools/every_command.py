@@ -1,7 +1,7 @@
 """Runs on a node: plants secrets, runs every command, and prints all that they have said as JSON.
 
 The commands and their options come from the argument parsers. An argument that ``VALUES`` does not
-know gets each of the usual values.
+know gets each of the usual values. Without Proxmox's modules in ``PERL5LIB``, a mock answers.
 """
 
 import gc
@@ -30,6 +30,7 @@ from pmxcfs.core.tree.comparison import Fork
 from pmxcfs.tools import ctl, db
 from pmxcfs.tools.offline.check import load_undamaged_tree
 from tests.support.planted_secrets import IN_TREE, ON_HOST, planted
+from tests.support.proxmox_mock import install_perl_mock
 
 PROGRAMS = {"pmxcfs-ctl": ctl, "pmxcfs-db": db}
 TREE, STATE = Path("/etc/pve"), Path("/var/lib/pve-cluster")
@@ -56,6 +57,7 @@ VALUES = {
     "FILE": ["new.conf", "no-colon.conf", "wrapped.conf", "wrong-sign.conf"],
     "TIME": ["MOMENT"],
 }
+FORMATS = ("--json", "--yes", "--show-secrets")
 USUAL = ["old.db", "status.cfg", "100", "node1", "FRESH"]
 
 said = []
@@ -75,7 +77,7 @@ def lines_of(words, command):
         name, values = parameter.opts[0], VALUES.get(parameter.metavar)
         if parameter.param_type_name == "argument":
             arguments.append(values or (USUAL if parameter.required else [""]))
-        elif name in ("--json", "--yes", "--show-secrets"):
+        elif name in FORMATS:
             formats.append([name])
         elif parameter.is_flag:
             options.append([name])
@@ -98,6 +100,8 @@ def start(line):
         os.dup2(output.fileno(), 1)
         os.dup2(output.fileno(), 2)
         signal.alarm(WITHIN_S)
+        if not {*FORMATS}.isdisjoint(line):  # Perl is slow, and one format is enough
+            del os.environ["PERL5LIB"]
         sys.argv = argv
         PROGRAMS[line[0]].main()
     except SystemExit as end:
@@ -116,8 +120,16 @@ def finish(line, child, output):
         said.append({"line": line, "status": status, "text": output.read().decode("latin-1")})
 
 
+def state_of_tree():
+    """Return each path with its content. A lock that was taken and released leaves no trace."""
+    paths = (x for x in TREE.rglob("*") if not x.name.startswith(".") and not x.is_symlink())
+    return {str(path): path.read_bytes() if path.is_file() else None for path in paths}
+
+
 def run(*line):
+    before = state_of_tree()
     finish(*start([*map(str, line)]))
+    said[-1]["changed"] = sorted({path for path, _ in before.items() ^ state_of_tree().items()})
     return said[-1]["text"]
 
 
@@ -181,6 +193,9 @@ def main():
     Path("no").write_text("n\n" * 9)
     Path("moment").write_text("")
     os.environ["EDITOR"] = "true"
+    if "PERL5LIB" not in os.environ:
+        mock = Path(tempfile.mkdtemp(dir=Path.cwd()))
+        os.environ |= {"PERL5LIB": install_perl_mock(mock), "MOCK_FOLDER": str(mock)}
     for module in pkgutil.walk_packages(tools.__path__, "pmxcfs.tools."):
         import_module(module.name)
     gc.freeze()

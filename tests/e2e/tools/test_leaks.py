@@ -1,9 +1,12 @@
 """No command, log, hook, metric or report contains a secret, unless the operator asks for it.
 
+The same run shows that no command changes /etc/pve without the operator's consent.
+
 Alerts are made from the metrics, and from the output of ``status`` and ``backup``.
 """
 
 import json
+import os
 from hashlib import sha256
 
 import pytest
@@ -16,12 +19,19 @@ pytestmark = pytest.mark.lab_has("namespaces")
 USAGE_ERROR = 255
 
 
-@pytest.fixture(scope="module")
-def node(make_lab):
+@pytest.fixture(
+    scope="module",
+    params=[
+        "mock",
+        pytest.param("real", marks=[pytest.mark.needs("perl"), pytest.mark.tier("release")]),
+    ],
+)
+def node(make_lab, request):
     lab = make_lab(1)
+    modules = f"PERL5LIB={os.environ['PVE_PERL_LIB']}" if request.param == "real" else ""
     script = (
         f"mkdir /run/leaks && cd /run/leaks && PATH=$(dirname {PYTHON}):$PATH "
-        f"PYTHONPATH={REPOSITORY} {PYTHON} -m tests.e2e.tools.every_command"
+        f"{modules} PYTHONPATH={REPOSITORY} {PYTHON} -m tests.e2e.tools.every_command"
     )
     ended = lab.exec("node1", "sh", "-c", script, timeout_s=1100)
     assert ended.exit_status == 0, ended.stderr.decode()
@@ -41,6 +51,12 @@ def is_asked_for(line):
     return "--show-secrets" in line or line[:2] == ["pmxcfs-ctl", "show"]
 
 
+def is_its_own_consent(line):
+    """These commands exist to change corosync.conf, and only ask if that is risky."""
+    is_edit = line[1] == "cluster" and line[2] in ("edit", "invite", "leave")
+    return is_edit and "--dry-run" not in line
+
+
 def test_nothing_contains_a_secret_or_a_hash_that_would_confirm_a_guess(node):
     files = (content for number in range(1, 9) for content in planted(IN_TREE, number).values())
     hashes = {sha256(content).hexdigest()[:16] for content in files}
@@ -51,6 +67,15 @@ def test_nothing_contains_a_secret_or_a_hash_that_would_confirm_a_guess(node):
             text = next(line for line in each["text"].splitlines() if found[0] in line)
             leaks[" ".join(each["line"])] = text[:200]
     assert not leaks, json.dumps(leaks, indent=1)
+
+
+def test_only_a_command_that_was_agreed_to_changes_the_tree(node):
+    """A new command is covered too, since the lines come from the argument parsers."""
+    runs = [each for each in node["said"] if each.get("changed")]
+    unasked = (x for x in runs if "--yes" not in x["line"] and not is_its_own_consent(x["line"]))
+    assert {" ".join(each["line"]): each["changed"] for each in unasked} == {}
+    assert runs, "no command has changed anything"
+    assert not any("/etc/pve/made-by-proxmox" in each["changed"] for each in runs)
 
 
 def test_every_command_has_run(node):

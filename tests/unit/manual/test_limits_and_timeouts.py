@@ -149,6 +149,9 @@ TIMEOUTS = {
         f"{STOP}.SERVING_WAIT_S_MAX + {STOP}.STOP_WAIT_S_MAX + {STOP}.EXTENSION_S",
     ],
     "the package's installation, for the new daemon to start": ["debian/postinst:RESTART_S_MAX"],
+    "the tools, for the login that takes a lock on another node": [
+        "tools.system.remote_locks.ANSWER_S_MAX"
+    ],
     "the tools, for the volumes on a node's storages": [
         "tools.system.volumes.ANSWER_S_MAX",
         "tools.system.perl.START_S_MAX",

@@ -9,8 +9,11 @@ from hashlib import sha256
 from itertools import pairwise
 
 from pmxcfs.core.history.db_reader import Revision
-from pmxcfs.core.pve.files import is_ticket_key
+from pmxcfs.core.pve import users
+from pmxcfs.core.pve.entries import entries_of, with_entries
+from pmxcfs.core.pve.files import LOGIN_SECRETS, is_ticket_key, pair_of
 from pmxcfs.core.pve.guests import lock_of
+from pmxcfs.core.pve.needs import USERS
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.planner.decisions import Decision, Kind, Reason, Subject
 from pmxcfs.tools.planner.plan import FileChange, Files, Plan, is_restorable, places_of
@@ -87,11 +90,25 @@ def _replayed(
                 removed[path] = text_of(path, last.before) or backup.get(path, b"")
         elif (text := text_of(path, last.after)) is not None:
             files[path] = text
-        elif not is_ticket_key(path):  # Proxmox VE renews it daily
+        elif last.revision.size == 0:
+            files[path] = b""
+        else:
             unknown.append(path)
     if places_of(backup) and not places_of(files):  # nobody wants a wiped /etc/pve back
         files |= _before_wipe(removed)
-    return files, unknown
+    # The history has no copy of a secret that is in use. But one that was only deleted can go.
+    logins = {b"root@pam", *users.records_in(files.get(USERS, b""))}
+    for path in {*unknown} & {*LOGIN_SECRETS} & files.keys():
+        deleted = entries_of(path, files[path]).keys() - logins
+        files[path] = with_entries(path, files[path], dict.fromkeys(deleted))
+        if later[path][-1].after == sha256(files[path]).digest():
+            unknown.remove(path)
+    # A certificate must fit its key, so both stay the backup's.
+    pairs = {pair_of(path) for path in unknown} - {None}
+    for path in (each for each in later if pair_of(each) in pairs):
+        files.pop(path, None)
+        files |= {path: backup[path]} if path in backup else {}
+    return files, [path for path in unknown if not is_ticket_key(path)]  # it is renewed daily
 
 
 def _before_wipe(removed: Files) -> Files:

@@ -19,6 +19,7 @@ from pmxcfs.tools import ctl
 from pmxcfs.tools.backup import backup_lookup, host_files
 from pmxcfs.tools.backup.backup_lookup import latest, newest_with, present_losses
 from pmxcfs.tools.backup.settings import Settings
+from pmxcfs.tools.offline import catalog
 from pmxcfs.tools.offline.snapshots import build
 from pmxcfs.tools.system import units
 from tests.support.command_line import CommandLine
@@ -317,3 +318,11 @@ def test_the_newest_archive_with_an_entry_is_found(host):
     host.back_up()
     assert newest_with("storage.cfg:b", host.root).path == with_both
     assert newest_with("storage.cfg:c", host.root) is None
+
+
+def test_the_latest_backup_is_found_after_the_host_was_renamed(host, monkeypatch):
+    archive = host.back_up()
+    for module in (backup_lookup, catalog):
+        monkeypatch.setattr(module, "host_name", lambda: "renamed")
+    assert latest(host.root).path == archive
+    assert f"was called {host_name()}" in backup_lookup.problem_of_last([], host.root)

@@ -2,9 +2,9 @@
 
 import pytest
 
-from pmxcfs.core.pve.answers import Complaint, Volume
+from pmxcfs.core.pve.answers import Complaint, Dropped, Volume
 from pmxcfs.core.three_way.files import ThreeTrees
-from pmxcfs.tools.check import Context, Finding, check_result
+from pmxcfs.tools.check import ACCEPTABLE, Context, Finding, check_result
 from pmxcfs.tools.check.inventory import Inventory
 from pmxcfs.tools.merge.planning import plan_merge
 from pmxcfs.tools.planner.decisions import EntryName, Kind
@@ -312,3 +312,99 @@ def test_two_nvmeof_storages_do_not_use_one_subsystem():
     duplicate = (EntryName(b"storage.cfg", b"n1"), Finding.DUPLICATE_STORAGE)
     assert found(storages(b"a"), storages(b"a", b"a"), origin={}) == [duplicate]
     assert found(storages(b"a"), storages(b"a", b"b"), origin={}) == []
+
+
+def complaining(dropped):
+    def read(files):
+        return {
+            path: [
+                Complaint(at, "odd", dropped)
+                for at, x in enumerate(text.split(b"\n"), 1)
+                if b"?" in x
+            ]
+            for path, text in files.items()
+        }
+
+    return read
+
+
+def test_a_warning_of_proxmox_is_a_note():
+    parsers = {
+        "read": lambda x: dict.fromkeys(x, ()),
+        "read_warnings": complaining(Dropped.NOTHING),
+    }
+    odd = {VM: GUEST + b"old: ?\n"}
+    assert found({}, odd, **parsers) == []
+    assert found({}, odd, kind=Kind.NOTE, **parsers) == [(100, Finding.PARSER_WARNS)]
+
+
+@pytest.mark.parametrize(
+    ("present", "planned", "is_rejected"),
+    [
+        (None, GUEST + b"obsolete: ?\n", False),
+        (GUEST, GUEST + b"obsolete: ?\n", True),
+        (None, GUEST + b"scsi1: ?\n", True),
+        (None, b"?\n", True),
+    ],
+)
+def test_a_line_that_proxmox_drops_only_returns_with_a_missing_guest(present, planned, is_rejected):
+    findings = found({VM: present}, {VM: planned}, read=complaining(Dropped.LINE))
+    assert ((100, Finding.REJECTED) in findings) == is_rejected
+
+
+@pytest.mark.parametrize(
+    ("abilities", "is_in_source", "is_harm"),
+    [({"qcow2"}, False, False), (set(), False, True), (set(), True, False), (None, True, True)],
+)
+def test_a_changed_storage_must_show_its_disks_as_before(abilities, is_in_source, is_harm):
+    def inventory(own):
+        volumes = {} if own is None else {DISK: Volume(100, 0, frozenset(own))}
+        return Inventory(lambda *_: volumes, "n1")
+
+    def inventory_of(text):
+        assert b"new-option" not in text
+        return inventory(abilities)
+
+    present = {b"storage.cfg": TREE[b"storage.cfg"].replace(b"data\n", b"data\n\tnew-option 1\n")}
+    origin = TREE if is_in_source else TREE | {VM: BARE}
+    findings = found(present, {}, inventory({"qcow2"}), inventory_of=inventory_of, origin=origin)
+    objection = (EntryName(b"storage.cfg", b"thin"), Finding.VOLUMES_AFFECTED)
+    assert findings == ([objection] if is_harm else [])
+
+
+def test_a_guest_stays_if_its_lock_is_out_of_reach_unless_its_file_is_missing():
+    context = {"is_out_of_reach": "n1".__eq__}
+    assert found({VM: GUEST + b"cores: 2\n"}, {}, **context) == [(100, Finding.LOCK_UNREACHABLE)]
+    assert found({VM: None}, {}, **context) == []
+
+
+@pytest.mark.parametrize("mask", [b"**********", b"HIDDEN", b"<redacted>"])
+def test_a_mask_is_no_value(mask):
+    assert found({}, {VM: GUEST + b"cipassword: %b\n" % mask}) == [(100, Finding.MASKED)]
+    assert found({}, {VM: GUEST + b"#the password is %b\n" % mask}) == []
+
+
+@pytest.mark.parametrize(
+    ("text", "is_kept"),
+    [
+        (GUEST.replace(b"thin:", b"nosuch:"), False),
+        (GUEST + b"scsi1: nosuch:8\n", False),
+        (GUEST + b"scsi1: lost:vm-100-disk-1\n", True),
+        (BARE + b"scsi0: lost:vm-100-disk-1\nunused0: thin:vm-100-disk-0\n", True),
+    ],
+)
+def test_damaged_text_is_no_newer_disk_but_one_on_a_lost_storage_is(text, is_kept):
+    inventory = having(DISK, offline=[b"nosuch", b"lost"])
+    assert ((100, Finding.ASSET_LOST) in found({VM: text}, {}, inventory)) == is_kept
+
+
+def test_the_operator_can_let_two_guests_share_a_device_but_not_a_disk():
+    for line, is_acceptable in (
+        (b"scsi1: /dev/disk/by-id/a\n", True),
+        (b"scsi1: thin:vm-100-disk-1\n", False),
+    ):
+        other = {b"nodes/n1/qemu-server/101.conf": line}
+        after = other | {VM: GUEST + line}
+        findings = found(other, after, having(DISK, SECOND), is_single_file=True)
+        assert findings
+        assert all(reason in ACCEPTABLE for _, reason in findings) == is_acceptable

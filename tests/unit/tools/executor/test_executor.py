@@ -15,7 +15,9 @@ from pmxcfs.tools.executor.dialogue import require_confirmation
 from pmxcfs.tools.executor.locks import Locks
 from pmxcfs.tools.planner.decisions import Kind, Reason
 from pmxcfs.tools.planner.plan import DIRECTORY, FileChange, Plan
+from pmxcfs.tools.system import remote_locks
 from pmxcfs.tools.system.mount import Mount
+from tests.support.proxmox_mock import install_perl_mock
 from tests.unit.tools.reports import status
 
 GUEST = FileChange(b"nodes/a/lxc/100.conf", None, b"meta: uid=" + b"a" * 20)
@@ -244,3 +246,59 @@ def test_content_that_the_daemon_refuses_is_reported_with_advice(mount):
     refusing = patch.object(mount, "write", side_effect=OSError(EBADMSG, "Bad message"))
     with refusing, pytest.raises(CommandError, match="refuses this content"):
         execute(mount, USERS)
+
+
+@pytest.fixture
+def remote_guest(mount, tmp_path_factory, monkeypatch):
+    """Return a change of a guest on another node, whose mock of SSH runs commands here."""
+    folder = tmp_path_factory.mktemp("perl")
+    monkeypatch.setenv("PERL5LIB", install_perl_mock(folder))
+    monkeypatch.setenv("MOCK_FOLDER", str(folder))
+    monkeypatch.setattr(
+        "pmxcfs.tools.executor.locks.locks_of", lambda x: [f"{folder}/lock"] if x else []
+    )
+    logins = []
+
+    def login(node):
+        logins.append(remote_locks.NodeLocks(node))
+        return logins[-1]
+
+    monkeypatch.setattr(remote_locks, "_login", login)
+    members = '{"nodelist": {"other": {"online": 1}, "mute": {"online": 1}, "off": {"online": 0}}}'
+    (mount.root / ".members").write_text(members)
+
+    def change(node):
+        path = f"nodes/{node}/lxc/100.conf".encode()
+        Mount.write(mount, FileChange(path, None, b"new"))
+        return FileChange(path, b"new", b"old"), folder / "lock"
+
+    yield change
+    for each in logins:
+        each.close()
+
+
+def test_a_guests_lock_is_taken_on_its_own_node(mount, remote_guest):
+    change, lock = remote_guest("other")
+    with lock.open("a") as task:
+        fcntl.flock(task, fcntl.LOCK_EX)
+        with pytest.raises(CommandError, match=r"holds the lock \S+ on other"):
+            execute(mount, change)
+    assert mount.read(change.path) == b"new"
+    execute(mount, change)
+    assert mount.read(change.path) == b"old"
+    with lock.open("a") as task:
+        fcntl.flock(task, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+def test_a_guest_is_not_written_without_its_lock_unless_its_node_is_offline(mount, remote_guest):
+    with pytest.raises(CommandError, match="SSH to mute fails"):
+        execute(mount, remote_guest("mute")[0])
+    assert mount.read(b"nodes/mute/lxc/100.conf") == b"new"
+    execute(mount, remote_guest("off")[0])
+
+
+def test_sdn_is_not_written_while_a_client_has_locked_it(mount):
+    Mount.write(mount, FileChange(b"sdn/.lock", None, b"token"))
+    with pytest.raises(CommandError, match="has locked the SDN configuration"):
+        execute(mount, FileChange(b"sdn/zones.cfg", None, b"old"))
+    assert mount.read(b"sdn/zones.cfg") is None

@@ -493,3 +493,22 @@ def test_the_plan_does_not_say_that_a_revision_drops_its_own_volume():
     facts = {"guests": {100: past(VM, vm(sata0=SECOND))}, "volumes": [DISK, SECOND]}
     _, plan = restored({}, {VM: vm()}, "100", **facts)
     assert "note: the backup's version is not used: volumes or snapshots would" in said_by(plan)
+
+
+@pytest.mark.parametrize(
+    ("sections", "tasks", "is_outdated"),
+    [
+        (SNAPSHOT, ["qmdelsnapshot", "qmsnapshot"], True),
+        ("", ["qmsnapshot"], True),
+        ("", ["resize"], True),
+        ("", ["qmsnapshot", "qmdelsnapshot"], False),
+        (SNAPSHOT, ["qmstart", "vzdump"], False),
+    ],
+)
+def test_without_a_history_the_task_log_shows_that_snapshots_have_changed(
+    sections, tasks, is_outdated
+):
+    files, plan = restored(
+        {}, {VM: vm(sections=sections)}, "100", volumes=[DISK], tasks={100: tasks}
+    )
+    assert (VM not in files, bool(plan.failures)) == (is_outdated, is_outdated)

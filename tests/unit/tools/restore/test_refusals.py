@@ -148,6 +148,8 @@ REFUSALS = [
     (DEAD, Host({"mode": "standalone", "host_has_corosync_conf": True}), "standalone"),
     (DEAD, Host(ALONE), "node3 may be online"),
     (f"{DEAD} --yes", Host(answering=NODE3), "node3 answers"),
+    (f"{DEAD} --yes", Host(has_routes=False), "no route to node3"),
+    (f"{LAST} --yes", Host(has_routes=False), "no route to node2"),
     (DEAD, Host(at_the_prompt={"answering": NODE3}), "node3 answers"),
     (DEAD, Host(at_the_prompt={"has_routes": False}), "since the plan"),
     (WHOLE, Host(HA), "HA is armed"),

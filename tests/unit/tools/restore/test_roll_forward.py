@@ -1,0 +1,66 @@
+"""What the restore of a host takes from the history after its database was lost."""
+
+from hashlib import sha256
+
+from pmxcfs.core.history.author_lookup import Author
+from pmxcfs.core.history.db_reader import Revision
+from pmxcfs.core.tree.tree import Tree
+from pmxcfs.tools.planner.decisions import Reason
+from pmxcfs.tools.planner.plan import Snapshot
+from pmxcfs.tools.restore.proposals.installations import Source, ThisHost
+from pmxcfs.tools.restore.proposals.roll_forward import plan_roll_forward
+from pmxcfs.tools.timeline.recorded import Timeline
+
+OLD, NEW = (b"nodes/a/lxc/%d.conf" % vmid for vmid in (100, 106))
+USER, TOKEN = b"user:a@pve:1:0::::::\n", b"token:a@pve!%b:0:1::\n"
+
+
+def rolled(backup, *edits, present=None):
+    """Each edit is a path and its new content. The history does not keep what is in priv."""
+    files, revisions, contents = dict(backup), [], {}
+    for number, (path, text) in enumerate(edits, 1):
+        texts = (text, files.get(path))
+        after, before = (None if x is None else sha256(x).digest() for x in texts)
+        if not (path.startswith(b"priv/") or path.endswith(b".key")):
+            contents |= {after: text, before: files.get(path)}
+        action = "delete" if text is None else "write" if before else "create"
+        when = (number, number * 9000, number * 9000, 100 + number, 1, "a")
+        what = (action, path, None, len(text or b""), False, after, before, False)
+        revisions.append(Revision(*when, *what, Author(None, None, None), number * 9000))
+        files[path] = text
+    here = ThisHost("a", Snapshot(present or {}), present is not None, b"", b"", {})
+    source = Source(Tree.new(), Snapshot(backup), b"", {}, [])
+    plan = plan_roll_forward(here, source, Timeline(revisions, contents.get), revisions)
+    return source.snapshot.after(plan.changes).files, plan
+
+
+def test_an_intact_database_is_replaced_by_the_backup_itself():
+    assert rolled({OLD: b"a"}, (NEW, b"b"), present={OLD: b"a", NEW: b"b"})[0] == {OLD: b"a"}
+
+
+def test_a_deleted_secret_goes_although_the_history_has_no_secrets():
+    users = USER + TOKEN % b"y"
+    backup = {b"user.cfg": users + TOKEN % b"x", b"priv/token.cfg": b"a@pve!x 1\na@pve!y 2\n"}
+    later = {b"user.cfg": users, b"priv/token.cfg": b"a@pve!y 2\n"}
+    files, plan = rolled(backup, *later.items())
+    assert (files, plan.failures) == (later, [])
+
+
+def test_a_certificate_stays_with_its_key_which_is_named():
+    backup = dict.fromkeys([b"nodes/a/pve-ssl.key", b"nodes/a/pve-ssl.pem"], b"old")
+    backup |= dict.fromkeys([b"priv/authkey.key", b"authkey.pub"], b"old")
+    files, plan = rolled(backup, *((path, b"new " + path) for path in backup))
+    assert (files, [x.subject for x in plan.failures]) == (backup, [b"nodes/a/pve-ssl.key"])
+
+
+def test_a_wipe_is_not_repeated():
+    backup = {OLD: b"a", b"storage.cfg": b"s"}
+    files, _ = rolled(backup, (NEW, b"b"), (OLD, None), (NEW, None), (b"storage.cfg", None))
+    assert files == backup | {NEW: b"b"}
+
+
+def test_without_a_history_the_plan_says_what_may_be_lost():
+    backup = {OLD: b"a"}
+    here = ThisHost("a", Snapshot({}), False, b"", b"", {})
+    plan = plan_roll_forward(here, Source(Tree.new(), Snapshot(backup), b"", {}, []), None, ())
+    assert [each.reason for each in plan.decisions] == [Reason.NO_LATER_CHANGES]
