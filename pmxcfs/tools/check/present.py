@@ -46,7 +46,7 @@ from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.check import check_result
 from pmxcfs.tools.check.comparison import Context, Finding
 from pmxcfs.tools.check.inventory import Inventory, storage_of
-from pmxcfs.tools.check.references import name_of_need
+from pmxcfs.tools.check.references import CLUSTER_FIREWALL, name_of_need, unresolved_in_firewalls
 from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind
 from pmxcfs.tools.planner.plan import Files, node_of
 
@@ -80,7 +80,7 @@ class Harm(Enum):
     )
     RULES_CONFLICT = "{subject} shares a guest with the rule {other}, so Proxmox VE ignores both"
     SUBNET_UNRECORDED = "{subject} has no record in {other}, so guests get no address"
-    USERS_MISSING = "{subject} has lost all users that have a password: {details}"
+    USERS_MISSING = "{subject} has lost all users that have a password"
     STALE_LOCK = "{subject} has the lock '{details}', but no task is running for it"
     KEY_MISSING = "{subject} is missing or empty"
     KEY_UNREADABLE = "{subject} is not a valid key or certificate"
@@ -287,7 +287,11 @@ class PresentTree:
                 yield from self._of_entry(subject, own)
         passwords = self._tree.entries(_PASSWORDS).keys()
         if passwords and passwords.isdisjoint(self._users()):
-            yield Damage.of(USERS, Harm.USERS_MISSING, map(printable, sorted(passwords)))
+            yield Damage.of(USERS, Harm.USERS_MISSING)
+        for path, name in unresolved_in_firewalls(self.files):
+            lack = [f"{printable(name)} is not defined"]
+            causes = tuple(dict.fromkeys((CLUSTER_FIREWALL, path)))
+            yield Damage.of(path, Harm.REFERENCE_BROKEN, lack, causes, is_certain=False)
 
     def _users(self) -> Iterator[bytes]:
         return (name.removeprefix(b"user:") for name in self._tree.entries(USERS))
@@ -297,7 +301,7 @@ class PresentTree:
         text = self.files[path]
         if any(each.reason in _UNMET for each in findings):
             for need in sorted(needs_of_guest(path, text)):
-                if need.what != "vnet" and not self._tree.provides(need):  # or a host's bridge
+                if not self._tree.provides(need) and not self._starts_without(need):
                     causes = (self._definition_of(need), vmid)
                     yield Damage.of(vmid, Harm.CANNOT_START, [self._lack_of(need)], causes)
         if lock := lock_of(text):  # a task's intermediate state need not be complete
@@ -309,6 +313,11 @@ class PresentTree:
             places = (EntryName(STORAGES, x) for x in dict.fromkeys(map(storage_of, missing)))
             yield Damage.of(vmid, Harm.VOLUME_MISSING, missing, (vmid, *places))
         yield from self._if_overwritten(vmid, findings)
+
+    def _starts_without(self, need: Need) -> bool:
+        """A VNet may be a bridge of the host. A snippet is read whatever its storage's content."""
+        is_snippet = need.types == (b"snippets",)
+        return need.what == "vnet" or (is_snippet and self._tree.provides(need._replace(types=())))
 
     def _attached(self, vmid: int) -> list[str]:
         """Proxmox VE creates a missing cloud-init disk when the guest starts."""

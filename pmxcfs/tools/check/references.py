@@ -41,7 +41,7 @@ _REFERRING: Final = (
     USERS,
 )
 
-_CLUSTER_FIREWALL: Final = b"firewall/cluster.fw"
+CLUSTER_FIREWALL: Final = b"firewall/cluster.fw"
 _FIREWALL_SECTION: Final = re.compile(rb"(?m)^\[(\w+)\s*([\w-]*)\].*((?:\n(?!\[).*)*)")
 
 _Deprived = defaultdict[tuple[int | EntryName, Finding], list[str]]
@@ -67,7 +67,7 @@ def check_references(trees: Comparison) -> Iterator[Decision]:
     if STORAGES in trees.paths:
         yield from _duplicate_storages(trees)
         yield from _moving_storages(trees)
-    if _CLUSTER_FIREWALL in trees.paths:
+    if CLUSTER_FIREWALL in trees.paths:
         yield from _deprived_firewalls(trees)
     if HA_RULES in trees.paths:
         yield from _conflicting_rules(trees)
@@ -150,16 +150,24 @@ def _files_of_other_guests(trees: Comparison) -> Iterator[Decision]:
 
 def _deprived_firewalls(trees: Comparison) -> Iterator[Decision]:
     """Object if a firewall uses a security group, an IP set or an alias that would disappear."""
-    texts = (tree.files.get(_CLUSTER_FIREWALL, b"") for tree in (trees.before, trees.after))
+    texts = (tree.files.get(CLUSTER_FIREWALL, b"") for tree in (trees.before, trees.after))
     old, new = ({*_firewall_objects(text)} for text in texts)
     dependants = [
         printable(path)
         for path, text in sorted(trees.after.files.items())
-        if path.endswith(b".fw") and path != _CLUSTER_FIREWALL
+        if path.endswith(b".fw") and path != CLUSTER_FIREWALL
         if not (old - new).isdisjoint(_firewall_references(text))
     ]
     if dependants:
-        yield Kind.WARNING.of(_CLUSTER_FIREWALL, Finding.STILL_NEEDED, dependants)
+        yield Kind.WARNING.of(CLUSTER_FIREWALL, Finding.STILL_NEEDED, dependants)
+
+
+def unresolved_in_firewalls(files: Mapping[bytes, bytes]) -> Iterator[tuple[bytes, bytes]]:
+    """Yield each firewall with the names in its rules that neither it nor the cluster's defines."""
+    shared = {*_firewall_objects(files.get(CLUSTER_FIREWALL, b""))}
+    for path in sorted(path for path in files if path.endswith(b".fw")):
+        names = {*_firewall_references(files[path])} - shared - {*_firewall_objects(files[path])}
+        yield from ((path, x) for x in sorted(names) if re.fullmatch(rb"\+?[a-z][\w-]*", x))
 
 
 def _firewall_objects(text: bytes) -> Iterator[bytes]:

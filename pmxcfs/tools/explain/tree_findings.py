@@ -34,8 +34,10 @@ _BY_HAND: Final = {
 def damaged_units(facts: Facts) -> Iterator[Advice]:
     """Report each damage with its last change and its repair. The effects of one cause share it."""
     groups: defaultdict[tuple[str, str, str], list[DamagedUnit]] = defaultdict(list)
+    reported = {*map(str, facts.guests.missing)}  # as guests without a configuration
     for each in facts.tree.damage:
-        groups[each.cause, each.reason, each.fix].append(each)
+        if each.cause not in reported:
+            groups[each.cause, each.reason, each.fix].append(each)
     for group in [*groups.values()][:SHOWN_MAX]:
         yield _advice(group)
     if rest := [each.unit for group in [*groups.values()][SHOWN_MAX:] for each in group]:

@@ -38,7 +38,9 @@ def stale_locks(mountpoint: Path, node: str) -> dict[bytes, str] | None:
     return unless_stalled(_stale_locks, mountpoint, node)
 
 
-def _stale_locks(mountpoint: Path, node: str) -> dict[bytes, str]:
+def _stale_locks(mountpoint: Path, node: str) -> dict[bytes, str] | None:
+    if not (mountpoint / "nodes").is_dir():  # a backup also runs while nothing is mounted
+        return None
     before = [*_running_tasks()]
     locks = dict(_locks(mountpoint, node))
     tasks = [*before, *_running_tasks()]  # one may have begun or ended in between

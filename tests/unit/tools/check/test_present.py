@@ -33,6 +33,8 @@ HEALTHY = {
     "ha/resources.cfg": "vm: 100\n\tstate started\n",
     "user.cfg": "user:ann@pve:1:0::::::\n",
     "priv/shadow.cfg": "ann:hash:\n",
+    "firewall/cluster.fw": "[group web]\nIN ACCEPT\n",
+    "firewall/101.fw": "[RULES]\nGROUP web\n",
     KEY: "pair 1",
     CERTIFICATE: "pair 1",
 }
@@ -83,6 +85,8 @@ UNUSUAL = {
         "user.cfg": HEALTHY["user.cfg"] + "acl:1:/vms/7:ann@pve:A:"
     },
     "a custom certificate whose key is elsewhere": {"nodes/a/pveproxy-ssl.pem": "pair 7"},
+    "a snippet without that content type": {VM: vm(100, "hookscript: nas:snippets/hook.pl\n")},
+    "addresses in a firewall": {"firewall/100.fw": "[RULES]\nIN DROP -source fe80::1,10.0.0.1\n"},
     "CRLF": {"storage.cfg": HEALTHY["storage.cfg"].replace("images,rootdir", "images,rootdir\r")},
 }
 
@@ -111,6 +115,7 @@ DAMAGED = [
     ({VM: vm(101)}, "100", "COPY", "100"),
     ({VM: vm(100, "garbage\n")}, "100", "INVALID", "100"),
     ({"user.cfg": ""}, "user.cfg", "USERS_MISSING", "user.cfg"),
+    ({"firewall/cluster.fw": ""}, "firewall/101.fw", "REFERENCE_BROKEN", "firewall/cluster.fw"),
     ({KEY: None}, KEY, "KEY_MISSING", KEY),
     ({KEY: ""}, KEY, "KEY_MISSING", KEY),
     ({CERTIFICATE: "text"}, CERTIFICATE, "KEY_UNREADABLE", CERTIFICATE),
