@@ -63,6 +63,7 @@ nav:
       - reference/alerts.md
       - reference/findings.md
       - reference/json.md
+      - backup-rules.md
       - restore-rules.md
       - history-rules.md
       - reference/proxmox-files.md

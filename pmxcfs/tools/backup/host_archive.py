@@ -2,7 +2,7 @@
 
 An archive is untrusted input. Its names are validated, and extraction never follows a link.
 
-Source: docs/backup.md, "Host files".
+Source: docs/backup-rules.md, "Host files".
 """
 
 import grp

@@ -3,7 +3,7 @@
 Nothing here enters /etc/pve, which may hang. A path that cannot be saved makes the backup
 incomplete, but does not keep anything else from being saved.
 
-Source: docs/backup.md, "Host files".
+Source: docs/backup-rules.md, "Host files".
 """
 
 import errno
