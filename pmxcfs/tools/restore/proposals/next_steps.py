@@ -336,7 +336,7 @@ class _Advice:
         context = replace(context, inventory=inventory, is_single_file=False)
         planned = frozenset(change.path for change in self._plan.changes)
         facts = Facts(
-            observed.timeline, self._result, observed.objection, lambda *_: context, planned
+            observed.timeline, self._result, observed.objection, lambda *_: context, planned=planned
         )
         target = BeforeRevision(consent.undo_before)
         return plan_undo(facts, Request(target, paths, is_forced=consent.is_forced))
