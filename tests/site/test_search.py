@@ -50,7 +50,7 @@ SYMPTOMS = [
     ("last_man_standing", "cluster.html", "Quorum and votes"),
     ("default token timeout", "cluster.html", "token timeout"),
     ("nodes frequently go offline", "troubleshooting.html", "Nodes drop out"),
-    ("audit trail", "undo.html", "who changed"),
+    ("audit trail", "changes.html", "who changed"),
     ("threat model", "security.html", "Security"),
     ("where to report a bug", "troubleshooting.html", "Report a bug"),
     ("seed fake vms", "lab.html", "Files and guests"),

@@ -164,6 +164,13 @@ def is_json(path: bytes, content: bytes) -> bool:
     return kind_of(path).syntax is Syntax.FACTORS and content.lstrip().startswith(b"{")
 
 
+def json_besides_entries(path: bytes, content: bytes) -> bytes:
+    """Return the settings that the file of second factors has besides its users."""
+    factors = _factors(content) if is_json(path, content) else {}
+    rest = {key: value for key, value in factors.items() if key != "users"}
+    return json.dumps(rest, sort_keys=True).encode() if rest else b""
+
+
 def _parsed_factors(content: bytes) -> dict[str, Any] | None:
     with suppress(ValueError, RecursionError):
         parsed = json.loads(content)

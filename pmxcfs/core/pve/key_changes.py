@@ -5,14 +5,14 @@ such as a firewall rule or a line that Proxmox VE cannot parse, has the key ``LI
 """
 
 import re
-from collections import defaultdict
+from collections import Counter, defaultdict, deque
 from collections.abc import Iterator
 from difflib import SequenceMatcher
 from itertools import zip_longest
 from typing import Final, NamedTuple
 
 from pmxcfs.core.pve import users
-from pmxcfs.core.pve.entries import entries_of, has_entries, unreadable_in
+from pmxcfs.core.pve.entries import entries_of, has_entries, json_besides_entries, unreadable_in
 from pmxcfs.core.pve.files import Syntax, kind_of
 from pmxcfs.core.pve.guest_config import BLANK, INVALID, blocks_of
 from pmxcfs.core.pve.sections import is_significant, sections_of
@@ -23,7 +23,7 @@ ITSELF: Final = ""
 LINE: Final = "(line)"
 
 _HEADING: Final = re.compile(rb"\[[^\]]*\]")
-_SETTING: Final = re.compile(rb"([A-Za-z][\w.-]*+(?: [a-z]++)*+)\s*+[:=]\s*+(.*)")
+_SETTING: Final = re.compile(rb"([A-Za-z][\w.-]*+(?: [a-z]++){0,9})\s*+[:=]\s*+(.*)")
 _FIELDS: Final = {
     b"user": ("", "enable", "expire", "firstname", "lastname", "email", "comment", "keys"),
     b"token": ("", "expire", "privsep", "comment"),
@@ -78,33 +78,61 @@ def without_common_entries(path: bytes, old: bytes, new: bytes) -> tuple[bytes, 
             before, after = (text.splitlines(keepends=True) for text in (old, new))
         case Syntax.SECTIONS:
             before, after = (re.split(rb"(?<=\n\n)", text) for text in (old, new))
+        case Syntax.FIREWALL:
+            return _without_common_ends(old, new)
         case _:
             return old, new
-    common = set(before) & set(after)
-    if len(set(before)) != len(before) or len(set(after)) != len(after):
-        common = {each for each in common if not each.strip()}  # a duplicate is a change too
+    common = {each for each, _ in Counter(before).items() & Counter(after).items()}
     return (
         b"".join(each for each in before if each not in common),
         b"".join(each for each in after if each not in common),
     )
 
 
+def _without_common_ends(old: bytes, new: bytes) -> tuple[bytes, bytes]:
+    """Drop the equal lines at both ends, except headings. The order of rules matters."""
+    before, after = (deque(text.splitlines(keepends=True)) for text in (old, new))
+    start = []
+    while before and after and before[0] == after[0]:
+        after.popleft()
+        if _HEADING.match((line := before.popleft()).strip()):
+            start.append(line)
+    headings = [[x for x in each if _HEADING.match(x.strip())] for each in (before, after)]
+    # The last lines are only in the same sections if no heading has changed.
+    while headings[0] == headings[1] and before and after and before[-1] == after[-1]:
+        before.pop()
+        after.pop()
+    return b"".join([*start, *before]), b"".join([*start, *after])
+
+
 def _differing(
     before: list[str], after: list[str], *, are_paired: bool
 ) -> Iterator[tuple[str | None, str | None]]:
     """Compare the values of a key that may have several, in which the order matters."""
-    if are_paired and len(before) <= 1 and len(after) <= 1:
-        yield from zip_longest(before, after)
-        return
-    for tag, *bounds in SequenceMatcher(None, before, after).get_opcodes():
-        if tag == "equal":
-            continue
-        removed, added = before[bounds[0] : bounds[1]], after[bounds[2] : bounds[3]]
-        if are_paired:
-            yield from zip_longest(removed, added)
-        else:
-            yield from ((each, None) for each in removed)
-            yield from ((None, each) for each in added)
+    removed, kept_before = _split(before, after)
+    added, kept_after = _split(after, before)
+    # The matcher can take quadratic time, so it only gets values that have changed their order.
+    if kept_before != kept_after:
+        for tag, *bounds in SequenceMatcher(None, kept_before, kept_after).get_opcodes():
+            if tag != "equal":
+                removed += kept_before[bounds[0] : bounds[1]]
+                added += kept_after[bounds[2] : bounds[3]]
+    if are_paired and kept_before == kept_after:
+        yield from zip_longest(removed, added)
+    else:
+        yield from ((each, None) for each in removed)
+        yield from ((None, each) for each in added)
+
+
+def _split(values: list[str], others: list[str]) -> tuple[list[str], list[str]]:
+    """Return the values that the other side lacks, and the rest."""
+    unmatched = Counter(others)
+    own: list[str] = []
+    shared: list[str] = []
+    for value in values:
+        (shared if unmatched[value] > 0 else own).append(value)
+        unmatched[value] -= 1
+    return own, shared
 
 
 def _settings(path: bytes, text: bytes) -> Iterator[_Setting]:
@@ -124,6 +152,8 @@ def _settings(path: bytes, text: bytes) -> Iterator[_Setting]:
             pairs = iter([("value", entry)])
         yield _decoded(name), ITSELF, ""
         yield from ((_decoded(name), key, _decoded(value)) for key, value in pairs)
+    if rest := json_besides_entries(path, text):
+        yield "", "other settings", _decoded(rest)
     unreadable = (x for each in unreadable_in(path, text) for x in each.split(b"\n"))
     comments = (line for line in text.split(b"\n") if line.lstrip().startswith(b"#"))
     for line in (*filter(is_significant, unreadable), *comments):
@@ -149,8 +179,7 @@ def _settings_of_section(text: bytes) -> Iterator[tuple[str, bytes]]:
     section = sections_of(text)[0]
     if section.type:
         yield "type", section.type
-    for key in section.keys:
-        yield from ((key, value) for value in section.comparable_values(key))
+    yield from section.comparable_settings
 
 
 def _settings_of_record(record: users.Record) -> Iterator[tuple[str, bytes]]:

@@ -120,7 +120,7 @@ _SERVER_KEYS: Final = """
     author from-address invert-match mailto mailto-user match-calendar match-field match-severity
     method origin reversemaskv reversev6mask section ttl url
 """
-_WEBHOOK_URL: Final = re.compile(rb"^[#\s]*+url[\s:=]++(?:\w++://)?+(\S.*)")
+_WEBHOOK_URL: Final = re.compile(rb"^[#\s]*+url[\s:=]++(?:\w++://)?(\S.*)")
 """A service accepts a message from anyone who knows its address, so all of that is secret."""
 
 _FENCE_LINE: Final = re.compile(rb"[#\s]*+(?:device\s++\S++\s++\S++|connect\s++\S++|\S*+)")

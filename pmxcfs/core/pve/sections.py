@@ -47,6 +47,18 @@ class Section(NamedTuple):
             return [b",".join(sorted(self.items(key)))] if self.values(key) else []
         return self.values(key)
 
+    @property
+    def comparable_settings(self) -> list[tuple[str, bytes]]:
+        """Each key with one value, in the manner of ``comparable_values``."""
+        settings = re.findall(rb"(?m)^[ \t]+([^\s#]\S*)[ \t]*(.*\S|)", self.text)
+        return [
+            (
+                key.decode(errors="backslashreplace"),
+                b",".join(sorted(split_list(value))) if key in _UNORDERED else value,
+            )
+            for key, value in settings
+        ]
+
     def properties(self, key: str) -> list[dict[bytes, bytes]]:
         """Return the members of each property string in an array, such as ``name=a,port=1``."""
         return [dict(re.findall(rb"([^,=]+)=([^,]*)", value)) for value in self.values(key)]

@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 from pmxcfs.core.pve.entries import entries_of, has_entries
 from pmxcfs.core.pve.guests import guest_of
-from pmxcfs.core.pve.key_changes import ITSELF, KeyChange
+from pmxcfs.core.pve.key_changes import ITSELF, KeyChange, without_common_entries
 from pmxcfs.core.pve.secrets import is_private_file
 from pmxcfs.core.terminal.output import format_time, path_argument, printable, shell_quote
 from pmxcfs.tools.change_summary import joined_phrases, key_changes, phrases_of
@@ -89,7 +89,8 @@ def describe(
     words = [name.entry for name in names if name.covers(path)]
     entries = None
     if words and None not in words:
-        entries = {x for word in filter(None, words) for x in entries_named(path, (old, new), word)}
+        changed = without_common_entries(path, old, new)
+        entries = {x for word in filter(None, words) for x in entries_named(path, changed, word)}
         wanted = {each.decode(errors="backslashreplace") for each in entries}
         changes = [each for each in changes if each.entry in wanted]
     if keys:

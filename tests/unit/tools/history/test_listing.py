@@ -95,6 +95,7 @@ def test_without_a_history_the_backups_are_compared(host):
     _, second = host.back_up(), host.back_up()
     host.save(VM, memory(2))
     third = host.back_up()
+    assert f"restore --only memory {second} 100" in host.ctl("history --only memory 100").err
     host.do(Delete(VM))
     assert host.listed("history 100") == [
         f"100: memory 1 -> 2, since {second}",
@@ -103,7 +104,6 @@ def test_without_a_history_the_backups_are_compared(host):
     notes = host.ctl("history --only memory 100").err
     assert "3 backups" in notes
     assert "up to 1 d 0 h apart" in notes
-    assert f"restore --only memory {third} 100" in notes
     missing = host.ctl("show 100")
     assert (missing.status, missing.err.split()[-2:]) == (1, ["100", str(third)])
     assert host.ctl(f"show 100 {third}").out == memory(2).decode()
