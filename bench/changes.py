@@ -48,7 +48,7 @@ def host(guests: int, history_mib: int) -> Iterator[Path]:
         private = ("run-dir", "rrd-dir", "rrdcached-socket", "corosync-conf")
         options = [f"--{name}={root}/{name}" for name in private]
         options += [f"--ipc-name=bench{os.getpid()}", f"--history={history_mib}", *places(root)]
-        line = [PROGRAMS / "pmxcfs", "--foreground", "--local", *options]
+        line = [str(PROGRAMS / "pmxcfs"), "--foreground", "--local", *options]
         with subprocess.Popen(line, stderr=subprocess.DEVNULL) as daemon:
             try:
                 while not (root / "pve/.version").exists() and daemon.poll() is None:
@@ -71,7 +71,7 @@ def measure(root: Path, what: str, *words: str) -> None:
     times = []
     for _ in range(3):
         start = os.times()
-        line = [PROGRAMS / "pmxcfs-ctl", *words, *places(root)]
+        line = [str(PROGRAMS / "pmxcfs-ctl"), *words, *places(root)]
         printed = subprocess.check_output(line, stderr=subprocess.DEVNULL)
         end = os.times()
         times.append((end.elapsed - start.elapsed, sum(end[2:4]) - sum(start[2:4])))

@@ -124,7 +124,9 @@ def _with_other_backup(lack: str, name: str) -> str | None:
         archive = backup_lookup.newest_with(name, STATE_DIR)
     except (CommandError, StorageError, OSError) as error:
         return f"{lack}, and this host's other backups cannot be read: {error}"
-    return archive and (
+    if archive is None:
+        return None
+    return (
         f"{lack}. The newest backup that contains it was made on {format_time(archive.time_s)}: "
         f"pmxcfs-ctl restore {path_argument(archive.path)} {shlex.quote(name)}"
     )

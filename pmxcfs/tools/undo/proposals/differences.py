@@ -240,7 +240,12 @@ def _narrowed(whole: Difference, old: bytes, facts: Facts) -> Difference:
     path, part, text_of = whole.path, facts.parts[whole.path], facts.timeline.text_of
     content = part.taken_from(old, path, whole.text)
     goal = whole.goal
-    undone = [x for x in goal.undone if part.differs(path, text_of(x.before), text_of(x.after))]
+    undone = [
+        change
+        for change in goal.undone
+        if part.taken_from(text_of(change.before), path, whole.text)
+        != part.taken_from(text_of(change.after), path, whole.text)
+    ]
     state = sha256(content).digest() if goal.state is ABSENT else goal.state  # the file stays
     goal = goal._replace(state=state, undone=undone or goal.undone)
     return replace(whole, goal=goal, content=content)

@@ -186,3 +186,31 @@ def test_a_hung_backup_share_only_delays_the_history(host, monkeypatch):
     result = host.ctl("history 100")
     assert (result.status, "memory 1 -> 2" in result.out) == (1, True)
     assert "has not answered" in result.err
+
+
+def test_undo_names_the_backup_for_a_time_before_the_history(host):
+    host.save(VM, memory(1))
+    archive = host.back_up()
+    host.save(VM, memory(2))
+    host.back_up()
+    host.start()
+    result = host.ctl("undo --yes --only memory --since '1 day ago' 100")
+    assert (result.status, host.files()[VM]) == (1, memory(2))
+    assert f"pmxcfs-ctl restore --only memory {archive} 100" in result.out
+
+
+def test_whichever_page_of_the_history_is_damaged_no_change_is_missing_in_silence(host):
+    host.save(VM, memory(0))
+    host.start()
+    for size in range(1, 200):
+        host.pause()
+        host.save(VM, memory(size))
+    host.stop()
+    content, intact = host.path.read_bytes(), host.ctl("history 100").out
+    partial = 0
+    for start in range(0, len(content), 4096):
+        host.path.write_bytes(content[:start] + b"\xff" * 4096 + content[start + 4096 :])
+        result = host.ctl("history 100")
+        assert result.out == intact or (result.status, str(host.path) in result.err) == (1, True)
+        partial += result.status == 1 and "memory 198 -> 199" in result.out
+    assert partial

@@ -105,3 +105,9 @@ def test_a_part_that_cannot_be_meant_changes_nothing(node, arguments, message):
     before = node.files()
     status, said = node.run(f"undo --yes {since} {arguments}")
     assert (status, message in said, node.files()) == (1, True, before), said
+
+
+def test_the_pending_step_of_one_command_is_no_skipped_revision(node):
+    since = saves(node, VM, b"memory: 1\n", b"memory: 1\n\n[PENDING]\nmemory: 2\n", b"memory: 2\n")
+    status, said = node.run(f"undo --yes --only memory {since} 100")
+    assert (status, printed_commands(said)) == (0, [])
