@@ -17,8 +17,9 @@ was found, and its lock is assumed.
 - *Runtime* files belong to a running service, and are not taken from a backup.
 
 **A file without a row is never edited.** It is replaced as a whole, and `restore` only does that if
-you name it. Below `priv` it counts as a secret. To revert a secret or state anyway, give its own
-path to `undo`, or [copy it from a backup](../recovery.md#one-file-from-an-older-state).
+you name it, or if its whole directory is gone. Below `priv` it counts as a secret. To revert a
+secret or state anyway, give its own path to `undo`, or
+[copy it from a backup](../recovery.md#one-file-from-an-older-state).
 
 Locks are directories in `priv/lock`. A guest's lock is a file on its host, so it only keeps out the
 programs of the host on which the command runs. A guest that gets a `uid` also needs

@@ -99,7 +99,7 @@ def test_a_dead_nodes_guests_are_shared_between_ha_and_move_node(cluster):
     assert "still holds its HA lock" in refusal(cluster, "node1", TAKE_OVER)
 
     said = cluster.run("node1", f"until {TAKE_OVER}; do sleep 3; done")
-    assert "move nodes/node3/qemu-server/200.conf" in said
+    assert "guest 200  node node3 -> " in said
     assert "103.conf" not in said
     cluster.run("node1", "qm start 200")
     cluster.wait_for_guests(NODES[:2])

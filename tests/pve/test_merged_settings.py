@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from pmxcfs.core.three_way.results import Reason
+from pmxcfs.core.three_way.results import ConflictReason
 from pmxcfs.tools.system.check_facts import CheckFacts
 from tests.support.scenes.merge import GUESTS, changes, merged, reasons, write
 
@@ -105,7 +105,7 @@ def test_what_proxmox_rejects_is_not_merged(ask):
     plan = merged([*rules(together, on_one), *guests], rules(together, on_two), before, ask=ask)
     assert [change.path.decode() for change in plan.changes] == [f"{GUESTS}/103.conf"]
     assert reasons(plan) == dict.fromkeys(
-        ["ha/rules.cfg", f"{GUESTS}/102.conf"], Reason.UNSAFE_RESULT
+        ["ha/rules.cfg", f"{GUESTS}/102.conf"], ConflictReason.UNSAFE_RESULT
     )
 
 

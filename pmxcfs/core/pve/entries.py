@@ -53,7 +53,8 @@ def unreadable_in(path: bytes, content: bytes) -> list[bytes]:
 
 def outside_entries(path: bytes, content: bytes) -> list[bytes]:
     """Return the comments, and the text that is in no entry."""
-    return [*re.findall(rb"(?m)^[ \t]*#.*", content), *unreadable_in(path, content)]
+    texts = (*re.findall(rb"(?m)^[ \t]*#.*", content), *unreadable_in(path, content))
+    return [each.strip() for each in texts]
 
 
 def numbered_unreadable(path: bytes, content: bytes) -> Iterator[tuple[int, bytes]]:

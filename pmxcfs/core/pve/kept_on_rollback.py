@@ -54,13 +54,14 @@ def is_key_of(key: bytes, certificate: bytes) -> bool:
 
 def united_ids(now: bytes, other: bytes) -> bytes:
     """Return a list of used guest ids that also has those of another list."""
-    ranges = _id_ranges(now + b"\n" + other)
-    if ranges == _id_ranges(now):
+    ranges = id_ranges(now + b"\n" + other)
+    if ranges == id_ranges(now):
         return now
     return b"".join(b"%d\n" % a if a == b else b"%d-%d\n" % (a, b) for a, b in ranges)
 
 
-def _id_ranges(content: bytes) -> list[tuple[int, int]]:
+def id_ranges(content: bytes) -> list[tuple[int, int]]:
+    """Return the first and the last id of each range in a list of used guest ids, in order."""
     lines = re.findall(rb"(?m)^(\d{1,18})(?:-(\d{1,18}))?$", content)
     ranges: list[tuple[int, int]] = []
     for first, last in sorted((int(first), int(last or first)) for first, last in lines):

@@ -10,13 +10,13 @@ from pmxcfs.core.three_way.files import Versions
 from pmxcfs.core.three_way.guests import is_one_guest
 from pmxcfs.core.three_way.parts import Part, is_covered_by
 from pmxcfs.core.three_way.references import ObjectRef, spellings
-from pmxcfs.core.three_way.results import Reason, Removals, Veto
+from pmxcfs.core.three_way.results import ConflictReason, Removals, Veto
 
 NO_PART: Final = Part(b"", b"", ())
 
 
 @dataclass(slots=True, eq=False)
-class Difference:
+class Divergence:
     """A section, entry or whole file that differs between the two sides of a split brain.
 
     ``base`` is its version in the merge base, ``kept`` in the kept tree, and ``current``
@@ -34,7 +34,7 @@ class Difference:
     kept: Part | None
     current: Part | None
     is_step: bool
-    reason: Reason | None = None
+    reason: ConflictReason | None = None
     thing: ObjectRef | None = None
     combined: Part | None = None
     objection: str | None = None
@@ -59,14 +59,14 @@ class Difference:
         after = side or NO_PART
         return after.claims | (before.holds ^ after.holds)
 
-    def hold_back(self, reason: Reason, thing: ObjectRef | None = None) -> None:
+    def hold_back(self, reason: ConflictReason, thing: ObjectRef | None = None) -> None:
         """Keep this change out of the merge. ``thing`` is the object that ``reason`` mentions."""
         self.reason = reason
         self.thing = thing
 
 
 def mark_conflicts(
-    differences: Sequence[Difference], removals: Removals, vetoes: Collection[Veto]
+    differences: Sequence[Divergence], removals: Removals, vetoes: Collection[Veto]
 ) -> None:
     """Set ``reason`` on each change that must not be merged.
 
@@ -77,18 +77,18 @@ def mark_conflicts(
     _hold_back_renewed_keys(differences)
     _hold_back_contested_claims(differences)
     _hold_back_vetoed(differences, [each for each in vetoes if not each.needs_removals])
-    _propagate_conflicts(differences, Reason.NAMES, Reason.NAMED)
+    _propagate_conflicts(differences, ConflictReason.NAMES, ConflictReason.NAMED)
     if removals is Removals.LEAVE:
         _hold_back_removals(differences, vetoes)
     elif removals is Removals.ONLY:
         _hold_back_all_but_removals(differences, vetoes)
 
 
-def _taken(differences: Sequence[Difference]) -> list[Difference]:
+def _taken(differences: Sequence[Divergence]) -> list[Divergence]:
     return [each for each in differences if each.is_taken]
 
 
-def _hold_back_renewed_keys(differences: Sequence[Difference]) -> None:
+def _hold_back_renewed_keys(differences: Sequence[Divergence]) -> None:
     """Keep a key and its certificate from coming from different sides."""
     renewed = {
         pair_of(each.versions.path)
@@ -98,14 +98,14 @@ def _hold_back_renewed_keys(differences: Sequence[Difference]) -> None:
     for step in _taken(differences):
         pair = pair_of(step.versions.path)
         if pair is not None and pair in renewed:
-            step.hold_back(Reason.PAIR)
+            step.hold_back(ConflictReason.PAIR)
 
 
-def _hold_back_contested_claims(differences: Sequence[Difference]) -> None:
+def _hold_back_contested_claims(differences: Sequence[Divergence]) -> None:
     """Hold a change back if one side claims a resource that the other claims or refers to."""
     in_cluster = [each for each in differences if not is_covered_by(each.current, each.base)]
     named_in_cluster = {name for each in in_cluster if each.current for name in each.current.names}
-    claimants: defaultdict[ObjectRef, set[Difference]] = defaultdict(set)
+    claimants: defaultdict[ObjectRef, set[Divergence]] = defaultdict(set)
     for each in in_cluster:
         for claim in each.claims_of(each.current):
             claimants[claim].add(each)
@@ -119,44 +119,48 @@ def _hold_back_contested_claims(differences: Sequence[Difference]) -> None:
             if rivals:
                 contested.add(thing)
         if contested:
-            step.hold_back(Reason.CLAIMED, min(contested))
+            step.hold_back(ConflictReason.CLAIMED, min(contested))
 
 
-def _hold_back_vetoed(differences: Sequence[Difference], vetoes: Collection[Veto]) -> None:
+def _hold_back_vetoed(differences: Sequence[Divergence], vetoes: Collection[Veto]) -> None:
     by_subject = {(veto.path, veto.entry): veto for veto in vetoes}
     for step in _taken(differences):
         parts = (part for part in (step.kept, step.current) if part)
         for entry in (None, *(part.entry for part in parts)):
             if veto := by_subject.get((step.versions.path, entry)):
-                reason = Reason.AWAITS_REMOVALS if veto.needs_removals else Reason.UNSAFE_RESULT
+                reason = (
+                    ConflictReason.AWAITS_REMOVALS
+                    if veto.needs_removals
+                    else ConflictReason.UNSAFE_RESULT
+                )
                 step.hold_back(reason)
 
 
-def _hold_back_removals(differences: Sequence[Difference], vetoes: Collection[Veto]) -> None:
+def _hold_back_removals(differences: Sequence[Divergence], vetoes: Collection[Veto]) -> None:
     """Hold back the removals of files, and the changes that depend on them."""
     for step in _taken(differences):
         if step.versions.kept is None:
-            step.hold_back(Reason.REMOVAL)
+            step.hold_back(ConflictReason.REMOVAL)
     _hold_back_vetoed(differences, [each for each in vetoes if each.needs_removals])
-    _propagate_conflicts(differences, Reason.WITH_REMOVAL, Reason.WITH_REMOVAL)
+    _propagate_conflicts(differences, ConflictReason.WITH_REMOVAL, ConflictReason.WITH_REMOVAL)
 
 
 def _hold_back_all_but_removals(
-    differences: Sequence[Difference], vetoes: Collection[Veto]
+    differences: Sequence[Divergence], vetoes: Collection[Veto]
 ) -> None:
     """Take exactly the changes that an earlier merge without removals has left."""
     steps = _taken(differences)
     _hold_back_removals(differences, vetoes)
     for step in steps:
         if step.is_taken:
-            step.hold_back(Reason.EARLIER)
+            step.hold_back(ConflictReason.EARLIER)
         else:
             step.reason = None
-    _propagate_conflicts(differences, Reason.NAMES, Reason.NAMED)
+    _propagate_conflicts(differences, ConflictReason.NAMES, ConflictReason.NAMED)
 
 
 def _propagate_conflicts(
-    differences: Sequence[Difference], naming: Reason, removing: Reason
+    differences: Sequence[Divergence], naming: ConflictReason, removing: ConflictReason
 ) -> None:
     """Block the changes that depend on an unmerged change; repeat until no more are found.
 
@@ -184,7 +188,7 @@ def _propagate_conflicts(
             return
 
 
-def _disputed_objects(unmerged: Sequence[Difference]) -> dict[ObjectRef, ObjectRef | None]:
+def _disputed_objects(unmerged: Sequence[Divergence]) -> dict[ObjectRef, ObjectRef | None]:
     """Return the objects that no merged change may refer to, by each spelling of a reference."""
     disputed: dict[ObjectRef, ObjectRef | None] = {}
     for each in unmerged:
@@ -196,7 +200,7 @@ def _disputed_objects(unmerged: Sequence[Difference]) -> dict[ObjectRef, ObjectR
     return disputed
 
 
-def _is_disputed(each: Difference) -> bool:
+def _is_disputed(each: Divergence) -> bool:
     """Whether it is unsafe to merge references to an object on which the two sides disagree.
 
     ``each`` is an unmerged difference in the definition of that object, such as a user's line in
@@ -211,7 +215,7 @@ def _is_disputed(each: Difference) -> bool:
     return each.current is None
 
 
-def _is_replaced(each: Difference) -> bool:
+def _is_replaced(each: Divergence) -> bool:
     """Whether an object was added, removed or replaced on one side of the merge, not just edited.
 
     The object is a guest, or a section or entry of a file. A guest was replaced if the two sides

@@ -19,13 +19,20 @@ from pmxcfs.core.pve.files import TICKET_KEY, Role, Syntax, is_ticket_key, kind_
 from pmxcfs.core.pve.guests import is_same_guest
 from pmxcfs.core.pve.kept_on_rollback import united_ids
 from pmxcfs.core.pve.needs import GUEST
-from pmxcfs.core.three_way.dependencies import NO_PART, Difference, mark_conflicts
+from pmxcfs.core.three_way.dependencies import NO_PART, Divergence, mark_conflicts
 from pmxcfs.core.three_way.files import File, ThreeTrees, Versions
 from pmxcfs.core.three_way.guests import is_locked, is_node_independent, is_one_guest
 from pmxcfs.core.three_way.line_formats import AUTHORIZED_KEYS, KNOWN_HOSTS, OPTIONS, SECRETS
 from pmxcfs.core.three_way.parts import SECTIONS, Format, Part, is_covered_by
 from pmxcfs.core.three_way.references import held_by, names_and_claims
-from pmxcfs.core.three_way.results import Conflict, MergedFile, Reason, Removals, Skipped, Veto
+from pmxcfs.core.three_way.results import (
+    Conflict,
+    ConflictReason,
+    MergedFile,
+    Removals,
+    Skipped,
+    Veto,
+)
 from pmxcfs.core.three_way.settings import firewall_options_conflict
 from pmxcfs.core.three_way.text import merged_text
 from pmxcfs.core.three_way.user_cfg import USERS
@@ -59,7 +66,7 @@ class _FilePlan:
     """
 
     versions: Versions
-    differences: list[Difference]
+    differences: list[Divergence]
     whole: File | None
     format: Format | None = None
     current_parts: dict[bytes, Part] | None = None
@@ -81,20 +88,13 @@ class _FilePlan:
     def outcome(self) -> MergedFile:
         """Return the merged file, and its conflicts."""
         result = self.result()
-        taken = [each for each in self.differences if each.is_taken and each.label]
-        return MergedFile(
-            self.versions,
-            result,
-            merged_parts=tuple(each.label for each in taken if each.kept),
-            removed_parts=tuple(each.label for each in taken if not each.kept),
-            conflicts=tuple(self.conflicts(result)),
-        )
+        return MergedFile(self.versions, result, tuple(self.conflicts(result)))
 
     def conflicts(self, result: File | None) -> Iterator[Conflict]:
         """Yield the changes that are held back. ``result`` is the file after the merge."""
         versions = replace(self.versions, current=result)
         for each in self.differences:
-            if each.reason is None or each.reason is Reason.EARLIER:
+            if each.reason is None or each.reason is ConflictReason.EARLIER:
                 continue
             old = each.base if versions.is_base_known else each.current
             texts = ((old or NO_PART).text, (each.kept or NO_PART).text)
@@ -214,22 +214,22 @@ def _is_only_changed_in_kept_tree(versions: Versions) -> bool:
 
 def _plan_part(
     versions: Versions, form: Format, base: Part | None, kept: Part | None, current: Part | None
-) -> Difference:
+) -> Divergence:
     """Decide about one section or entry in which the two sides differ."""
-    step = Difference(versions, base, kept, current, is_step=True)
+    step = Divergence(versions, base, kept, current, is_step=True)
     if is_covered_by(kept, base):  # only the cluster has changed it
         return replace(step, is_step=False)
     if is_covered_by(current, base):  # only the kept tree has changed it
         return step
     if kept is None:
-        return replace(step, reason=Reason.REMOVED_HERE)
+        return replace(step, reason=ConflictReason.REMOVED_HERE)
     if current is None:
-        return replace(step, reason=Reason.REMOVED_IN_CLUSTER)
+        return replace(step, reason=ConflictReason.REMOVED_IN_CLUSTER)
     if base is None:  # both sides have added it
-        return replace(step, reason=Reason.BOTH)
+        return replace(step, reason=ConflictReason.BOTH)
     combined = form.combine(versions.path, base, kept, current)
     if combined is None:
-        return replace(step, reason=Reason.BOTH)
+        return replace(step, reason=ConflictReason.BOTH)
     return replace(step, combined=combined, is_step=not is_covered_by(combined, current))
 
 
@@ -240,14 +240,14 @@ def _plan_whole_file(versions: Versions, trees: ThreeTrees) -> _FilePlan:
     side of the split brain, and the cluster.
     """
     outcome = _merge_whole_file(versions, trees)
-    difference = Difference(
+    difference = Divergence(
         versions,
         base=_as_part(versions.base, versions.base),
         kept=_as_part(versions.kept, versions.base),
         current=_as_part(versions.current, versions.base),
         is_step=outcome != versions.current,
     )
-    if isinstance(outcome, Reason):
+    if isinstance(outcome, ConflictReason):
         difference.hold_back(outcome)
     elif obstacle := _obstacle_to_writing(outcome, versions, trees):
         difference.hold_back(obstacle)
@@ -256,22 +256,22 @@ def _plan_whole_file(versions: Versions, trees: ThreeTrees) -> _FilePlan:
     return _FilePlan(versions, [difference], whole=versions.current)
 
 
-def _merge_whole_file(versions: Versions, trees: ThreeTrees) -> File | Reason | None:
+def _merge_whole_file(versions: Versions, trees: ThreeTrees) -> File | ConflictReason | None:
     """Return the file that the cluster should have, None for no file, or why that is a conflict."""
     kind = kind_of(versions.path)
     if kind.syntax is Syntax.ID_RANGES and trees.has_base:
         return _merge_used_ids(versions)
     if not versions.is_base_known:
-        return Reason.UNKNOWN_BASE
+        return ConflictReason.UNKNOWN_BASE
     if versions.kept == versions.base:  # only the cluster has changed it
         return versions.current
     if kind.role is Role.IDENTITY:
-        return Reason.NEVER
+        return ConflictReason.NEVER
     if versions.current != versions.base:
         return _merge_changes_of_both(versions.base, versions.kept, versions.current)
     is_unknown_secret = kind.role is Role.SECRET and not kind.module
     if is_unknown_secret and _content(versions.current):
-        return Reason.UNKNOWN_SECRET
+        return ConflictReason.UNKNOWN_SECRET
     return versions.kept
 
 
@@ -284,34 +284,34 @@ def _merge_used_ids(versions: Versions) -> File | None:
 
 def _merge_changes_of_both(
     base: File | None, kept: File | None, current: File | None
-) -> File | Reason:
+) -> File | ConflictReason:
     """Merge a file that both sides have changed, or return the reason for a conflict."""
     if kept is None:
-        return Reason.REMOVED_HERE
+        return ConflictReason.REMOVED_HERE
     if current is None:
-        return Reason.REMOVED_IN_CLUSTER
+        return ConflictReason.REMOVED_IN_CLUSTER
     if kept.guest or current.guest or kept.path != current.path:
         return _merge_guest_or_rename(base, kept, current)
     syntax = kind_of(current.path).syntax
     if syntax not in _MERGED_BY_LINE:
-        return Reason.BOTH
+        return ConflictReason.BOTH
     texts = (_content(base), kept.content, current.content)
     if syntax is Syntax.FIREWALL and firewall_options_conflict(*texts):
-        return Reason.FIREWALL
+        return ConflictReason.FIREWALL
     text = merged_text(*texts)
-    return Reason.OVERLAP if text is None else File(kept.path, text)
+    return ConflictReason.OVERLAP if text is None else File(kept.path, text)
 
 
 def _obstacle_to_writing(
     merged: File | None, versions: Versions, trees: ThreeTrees
-) -> Reason | None:
+) -> ConflictReason | None:
     """Return why the cluster cannot get the merged file now; None if it can, or has it."""
     if merged == versions.current:
         return None
     if is_locked(versions.kept) or is_locked(versions.current):
-        return Reason.LOCKED
+        return ConflictReason.LOCKED
     if not _is_path_available(merged, versions, trees):
-        return Reason.NO_PLACE
+        return ConflictReason.NO_PLACE
     return None
 
 
@@ -329,10 +329,10 @@ def _protect_guest(plan: _FilePlan, objection: Callable[[bytes], str | None]) ->
         (difference,) = plan.differences
         difference.objection = objection(before.path)
         if difference.objection is not None:
-            difference.hold_back(Reason.IN_USE)
+            difference.hold_back(ConflictReason.IN_USE)
 
 
-def _merge_guest_or_rename(base: File | None, kept: File, current: File) -> File | Reason:
+def _merge_guest_or_rename(base: File | None, kept: File, current: File) -> File | ConflictReason:
     """Merge a guest, or a renamed file, that both sides have changed.
 
     That only succeeds if one side moved a guest to another node, and the other reconfigured it.
@@ -342,19 +342,19 @@ def _merge_guest_or_rename(base: File | None, kept: File, current: File) -> File
     Return the merged file, or the reason for a conflict.
     """
     if base is None:
-        return Reason.NUMBER
+        return ConflictReason.NUMBER
     if kept.key != current.key:
-        return Reason.BOTH
+        return ConflictReason.BOTH
     if not is_one_guest(base, kept) or not is_one_guest(base, current):
-        return Reason.OTHER_GUEST
+        return ConflictReason.OTHER_GUEST
     path = _changed_value(base.path, kept.path, current.path)
     content = _changed_value(base.content, kept.content, current.content)
     if path is None or content is None:
-        return Reason.BOTH
+        return ConflictReason.BOTH
     merged = File(path, content)
     if merged in (kept, current) or is_node_independent(base, merged):
         return merged
-    return Reason.BOTH
+    return ConflictReason.BOTH
 
 
 def _changed_value(base: bytes, kept: bytes, current: bytes) -> bytes | None:

@@ -24,7 +24,7 @@ class Removals(Enum):
 
 
 @unique
-class Reason(Enum):
+class ConflictReason(Enum):
     """Why a change is not merged. Its file or entry is printed before the sentence, as "it"."""
 
     BOTH = "both sides have changed it"
@@ -89,10 +89,10 @@ class Conflict:
         texts: its old text, and the text that the losing side gave it. The old text comes from the
             merge base, or from the cluster if the base is unknown.
         thing: the object that ``reason`` mentions, such as a user or a storage.
-        objection: for ``Reason.IN_USE``, how the guest is in use.
+        objection: for ``ConflictReason.IN_USE``, how the guest is in use.
     """
 
-    reason: Reason
+    reason: ConflictReason
     versions: Versions
     label: bytes
     texts: tuple[bytes, bytes]
@@ -102,7 +102,11 @@ class Conflict:
     @property
     def is_removal(self) -> bool:
         """Whether this change is left unmerged only because ``--removals`` was not given."""
-        return self.reason in (Reason.REMOVAL, Reason.WITH_REMOVAL, Reason.AWAITS_REMOVALS)
+        return self.reason in (
+            ConflictReason.REMOVAL,
+            ConflictReason.WITH_REMOVAL,
+            ConflictReason.AWAITS_REMOVALS,
+        )
 
 
 class MergedFile(NamedTuple):
@@ -110,14 +114,10 @@ class MergedFile(NamedTuple):
 
     Attributes:
         result: the file as it will be; None if it will not exist.
-        merged_parts: the sections or entries that are added or changed, if it is merged by parts.
-        removed_parts: those that are removed.
     """
 
     versions: Versions
     result: File | None
-    merged_parts: tuple[bytes, ...]
-    removed_parts: tuple[bytes, ...]
     conflicts: tuple[Conflict, ...]
 
     @property
@@ -128,8 +128,6 @@ class MergedFile(NamedTuple):
 
 @unique
 class MergeNote(Enum):
-    """The reasons of a merge's notes. The details of a part name its sections or entries."""
+    """What a merge reports besides the conflicts of files."""
 
-    PARTS_MERGED = "{details}"
-    PARTS_REMOVED = "removes {details}"
     DIRECTORY_WITHOUT_BASE = "only this node has this directory"

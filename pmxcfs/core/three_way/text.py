@@ -3,17 +3,14 @@
 import re
 from collections import Counter
 from collections.abc import Iterable
-from itertools import pairwise
 from typing import Final
 
 from merge3 import Merge3
 
 LINES_MAX: Final = 20_000
-"""The most lines that a file may have to be merged or diffed. Longer files could take minutes."""
+"""The most lines that a file may have to be merged. Longer files could take minutes."""
 
 _KEY: Final = re.compile(rb"\s*([\w-]+(?=:)|[\w -]+?(?= *=)|\[.*\])")
-
-_HEADING: Final = re.compile(rb"\[.*\]|\S.*\n(?=[ \t]+\S)")
 
 _Line = tuple[bytes, bytes]
 """A line with the ``[heading]`` above it, because its meaning depends on that heading."""
@@ -59,18 +56,6 @@ def changed_lines(old: bytes, new: bytes) -> list[bytes]:
         for heading, line in lines
         if line
     ]
-
-
-def section_headings(lines: list[bytes]) -> list[bytes]:
-    """Return the heading of the section that each line is in; empty for a heading line itself."""
-    heading = b""
-    headings = []
-    for line, following in pairwise([*lines, b""]):
-        found = _HEADING.match(line + following)
-        if found or not (line.strip() or heading.startswith(b"[")):  # a blank line ends a section
-            heading = found[0].strip() if found else b""
-        headings.append(b"" if found else heading)
-    return headings
 
 
 def is_text(content: bytes) -> bool:

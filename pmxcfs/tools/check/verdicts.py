@@ -76,8 +76,15 @@ def _new_complaints(
         known = {key for key, _ in _keyed(text, old_verdicts.get(path, ()))}
         new = [each for key, each in _keyed(written[path], verdicts[path]) if key not in known]
         names = _names_by_line(path, written[path]) if new else []
+        lines = {each.line for each in new if each.dropped is Dropped.UNIT}
         for complaint in new:
             owners = names[complaint.line - 1] if complaint.line else []
+            if (
+                complaint.line > 1
+                and complaint.line - 1 in lines
+                and owners == names[complaint.line - 2]
+            ):
+                continue  # after a broken header, Proxmox VE complains about each line
             yield from ((subject, complaint) for subject in _subjects(trees, path, owners))
 
 
@@ -133,4 +140,6 @@ def _subjects(trees: Comparison, path: bytes, names: list[bytes]) -> list[Subjec
     def changed(names: Sequence[bytes]) -> list[Subject]:
         return [EntryName(path, name) for name in names if old.get(name) != new.get(name)]
 
+    if names and new.keys().isdisjoint(names):  # no entry is to blame for unreadable text
+        return [path]
     return changed(names) or changed([*{**old, **new}]) or [path]

@@ -2,17 +2,16 @@
 
 import os
 import sys
-from collections.abc import Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from textwrap import TextWrapper
 from typing import TYPE_CHECKING
 
 from pmxcfs.core.errors import CommandError
 from pmxcfs.core.terminal.output import command_with, notes, out, printable
 
 if TYPE_CHECKING:  # pmxcfs-db only needs the prompt, and starts faster without the table
-    from pmxcfs.tools.planner.decisions import Decision
-    from pmxcfs.tools.planner.plan import FileChange, Plan
+    from pmxcfs.tools.planner.plan import Plan
 
 
 @dataclass(slots=True)
@@ -28,32 +27,48 @@ class Dialogue:
         """Print a line, which may have names from untrusted files."""
         (notes if self.as_json else out).print(printable(os.fsencode(text)))
 
-    def show(self, plan: "Plan", steps: Sequence["Decision | FileChange"] = ()) -> None:
-        """Print the decisions, and then the steps, unless the command lists them by itself."""
-        from pmxcfs.tools.wording import text as wording
-
-        self.result |= {
-            "steps": [wording.step_of(each) for each in steps],
-            "notes": wording.notes_of(plan.decisions),
-            "decisions": [wording.as_json(each) for each in plan.decisions],
-            "changed": False,
-        }
-        for line in (*wording.text_of(plan.decisions), *wording.short_steps(steps)):
+    def say_wrapped(self, sentence: str) -> None:
+        """Print a sentence. Only a terminal gets it in several lines, so that grep still works."""
+        console = notes if self.as_json else out
+        if not console.is_terminal or "pmxcfs-ctl " in sentence:  # a command must stay whole
+            self.say(sentence)
+            return
+        wrapper = TextWrapper(
+            console.width, "", "  ", break_long_words=False, break_on_hyphens=False
+        )
+        for line in wrapper.wrap(sentence):
             self.say(line)
 
-    def show_difference(self, plan: "Plan", *, is_whole: bool) -> None:
-        """Print how the files change, if they are few. With ``--json``, that is in the result."""
+    def show(self, plan: "Plan", source: str = "") -> None:
+        """Print the table, the decisions and the other steps. ``source`` names the backup."""
+        from pmxcfs.tools.planner.decisions import Decision
+        from pmxcfs.tools.wording import table
+        from pmxcfs.tools.wording import text as wording
+
+        rows = table.rows_of_plan(plan, source)
+        self.result |= {"steps": [wording.step_of(each) for each in plan.steps], "changed": False}
+        if self.as_json:
+            self.result |= {
+                "units": [table.as_json(row) for row in rows],
+                "notes": wording.notes_of(plan.decisions),
+                "decisions": [wording.as_json(each) for each in plan.decisions],
+            }
+        if rows:
+            (notes if self.as_json else out).print("\n".join(table.table_lines(rows)))
+        actions = (wording.sentence_of(x) for x in plan.steps if isinstance(x, Decision))
+        for line in (*table.lines_below(plan.decisions), *actions):
+            self.say_wrapped(line)
+
+    def show_difference(self, plan: "Plan") -> None:
+        """Print the changed lines of each file. With ``--json``, they are in the result."""
         from pmxcfs.tools.diff import escaped, print_diff
         from pmxcfs.tools.wording import text as wording
 
         lines = [line for change in plan.changes for line in wording.difference_of(change)]
-        self.result["diff"] = [escaped(line) for line in lines]
         if self.as_json:
-            return
-        if is_whole or len(plan.changes) <= wording.STEPS_MAX:
-            print_diff(lines)
+            self.result["diff"] = [escaped(line) for line in lines]
         else:
-            self.say("to see the changed lines of a file, name only that file, or add --json")
+            print_diff(lines)
 
     def agrees(self, question: str) -> bool:
         """Whether to carry out the steps that were shown. Fail if the operator declines."""

@@ -21,7 +21,7 @@ from pmxcfs.tools.system import host
 AssumeYes = Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")]
 DryRun = Annotated[bool, typer.Option("--dry-run", help="Show the plan without changing anything.")]
 
-_KEYS_OF_FAILURE = ("decisions", "kept", "next", "undo")
+_KEYS_OF_FAILURE = ("decisions", "kept", "next", "undo", "units")
 
 
 @contextmanager

@@ -5,7 +5,9 @@ Such a copy (a *kept tree*) is saved before a synchronisation replaces the node'
 
 from collections.abc import Collection, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from pmxcfs.core.corosync_conf.parser import settings_of
 from pmxcfs.core.errors import CommandError, StorageError
@@ -17,25 +19,33 @@ from pmxcfs.core.storage.kept.trees import KeptTrees
 from pmxcfs.core.storage.logs import has_unsaved_tree
 from pmxcfs.core.terminal.output import notes, out, plural, printable
 from pmxcfs.core.three_way.files import ThreeTrees, Versions
-from pmxcfs.core.three_way.results import Conflict, Reason, Removals
+from pmxcfs.core.three_way.results import Conflict, ConflictReason, Removals
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.core.tree.paths import COROSYNC_CONF
-from pmxcfs.core.tree.state import Memdb
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools.check import Ask
 from pmxcfs.tools.executor.dialogue import ask_yes_no
 from pmxcfs.tools.executor.run import Job, OutdatedPlanError, execute
 from pmxcfs.tools.merge import records, report
 from pmxcfs.tools.merge.conflict_commands import instructions, quote_path
-from pmxcfs.tools.merge.planning import plan_merge
+from pmxcfs.tools.merge.planning import files_of, plan_merge
+from pmxcfs.tools.merge.suggestions import free_vmids, objections_to
 from pmxcfs.tools.offline.check import load_undamaged_tree
-from pmxcfs.tools.planner.plan import DIRECTORY, FileChange, Plan
+from pmxcfs.tools.planner.plan import DIRECTORY, FileChange, Files, Plan, files_after
 from pmxcfs.tools.system.check_facts import CheckFacts
 from pmxcfs.tools.system.mount import Mount
 from pmxcfs.tools.system.proxmox import GuestActivity
 
 _REMOVALS_MARKER = "removals-offered"
 """A marker file in a conflict directory: ``--removals`` can still apply skipped removals."""
+
+
+class _Sides(NamedTuple):
+    """What the suggestions for conflicts are checked with. ``present`` is after the merge."""
+
+    present: Files
+    kept: Files
+    ask: Ask
 
 
 @dataclass(slots=True)
@@ -172,7 +182,7 @@ class Merger:
         report.show_origin(plan, path, read_metadata(path), has_base=trees.has_base)
         report.show_plan(plan, conflicts)
         if not trees.has_base:
-            return self._save_without_base(path, plan, conflicts)
+            return self._save_without_base(path, plan, conflicts, _Sides(*files_of(trees), ask))
         report.warn_of_guests(plan, activity)
         count = _count_changes(plan)
         has_removals = any(each.is_removal for each in conflicts)
@@ -207,11 +217,10 @@ class Merger:
             report.show_command("To merge the rest:", self.command(*options))
             self._totals.add(max(0, count - len(failed)), len(failed) + len(conflicts))
             return False
-        guests = {
-            guest.vmid for tree in (kept, trees.current.tree) for guest in Memdb(tree, 0).guests
-        }
+        present, kept_files = files_of(trees)
+        sides = _Sides(files_after(present, plan.changes), kept_files, ask)
         # Removals.ONLY is a second run, which applies the file removals that the first skipped.
-        self._finish(path, plan, conflicts, guests, is_first=removals is not Removals.ONLY)
+        self._finish(path, plan, conflicts, sides, is_first=removals is not Removals.ONLY)
         self._offer_removals(conflicts)
         return not conflicts
 
@@ -254,7 +263,7 @@ class Merger:
         path: Path,
         plan: Plan,
         conflicts: Sequence[Conflict],
-        guests: set[int],
+        sides: _Sides,
         *,
         is_first: bool,
     ) -> None:
@@ -262,18 +271,18 @@ class Merger:
 
         The warning about its unmerged changes then disappears on all nodes.
 
-        Args:
-            guests: the VMIDs in use, so that free ones can be suggested for conflicting guests.
-            is_first: False for a second run, which applies the file deletions that the first
-                merge left out. No VMIDs are suggested then.
+        ``is_first`` is false for a second run, which applies the file deletions that the first
+        merge left out. No VMIDs are suggested then.
         """
         directory = _conflict_directory(path)
         metadata = read_metadata(path)
-        vmids = records.free_vmids(guests, self.mountpoint)
-        vmid_conflicts = [each.versions for each in conflicts if each.reason is Reason.NUMBER]
+        vmids = free_vmids(sides.present, sides.kept, records.proposed_vmids(self.mountpoint))
+        vmid_conflicts = [
+            each.versions for each in conflicts if each.reason is ConflictReason.NUMBER
+        ]
         offered = dict(zip(vmid_conflicts, vmids, strict=False)) if is_first else {}
         if conflicts:
-            self._save_conflicts(plan, conflicts, directory, offered)
+            self._save_conflicts(plan, conflicts, directory, offered, sides)
         if is_first and any(each.is_removal for each in conflicts):
             (directory / _REMOVALS_MARKER).touch(0o600)
         # The record is in /etc/pve, for all nodes to see. The mark is in a file beside ``path``.
@@ -285,7 +294,9 @@ class Merger:
         self._totals.add(_count_changes(plan), len(conflicts), directory)
         self._totals.has_finished_any = True
 
-    def _save_without_base(self, path: Path, plan: Plan, conflicts: Sequence[Conflict]) -> bool:
+    def _save_without_base(
+        self, path: Path, plan: Plan, conflicts: Sequence[Conflict], sides: _Sides
+    ) -> bool:
         """Save the files that differ between a kept tree and the cluster, to merge by hand.
 
         This is the fallback when there is no common ancestor for a three-way merge. ``path`` is the
@@ -295,7 +306,7 @@ class Merger:
         if self.is_dry_run:
             report.show_command("To save all versions of these files:", self.command("--yes"))
         else:
-            self._save_conflicts(plan, conflicts, directory, {})
+            self._save_conflicts(plan, conflicts, directory, {}, sides)
             # By default the tree stays marked as unmerged: another node may have the merge base.
             question = (
                 "Have you copied everything you need from the saved files? If so, these changes "
@@ -312,10 +323,16 @@ class Merger:
         return False
 
     def _save_conflicts(
-        self, plan: Plan, conflicts: Sequence[Conflict], directory: Path, vmids: dict[Versions, int]
+        self,
+        plan: Plan,
+        conflicts: Sequence[Conflict],
+        directory: Path,
+        vmids: dict[Versions, int],
+        sides: _Sides,
     ) -> None:
         records.save_conflicts(conflicts, directory)
-        commands = instructions(conflicts, directory, self.mountpoint, vmids)
+        check = partial(objections_to, sides.present, sides.kept, ask=sides.ask)
+        commands = instructions(conflicts, directory, self.mountpoint, vmids, check)
         write_atomically(
             directory / "left.txt", (report.conflict_summary(plan, conflicts) + commands).encode()
         )

@@ -16,7 +16,14 @@ from pmxcfs.core.three_way.plan import (
     merge_files,
     skipped_files,
 )
-from pmxcfs.core.three_way.results import Conflict, MergedFile, MergeNote, Reason, Removals, Veto
+from pmxcfs.core.three_way.results import (
+    Conflict,
+    ConflictReason,
+    MergedFile,
+    MergeNote,
+    Removals,
+    Veto,
+)
 from pmxcfs.core.tree.entry import LOCK_DIRECTORY
 from pmxcfs.tools.check import Ask, Context, ask_nothing
 from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind, Subject
@@ -56,7 +63,6 @@ def plan_merge(
 
     changes = _file_changes(files)
     decisions = [*effects_of(changes), *findings]
-    decisions += (note for each in files for note in _notes_on_parts(each))
     decisions += (Kind.KEPT.of(path, reason) for path, reason in skipped_files(trees))
     conflicts = [conflict for each in files for conflict in each.conflicts]
     decisions += map(decision_of, conflicts)
@@ -76,7 +82,7 @@ def decision_of(conflict: Conflict) -> Decision:
     subject: Subject = versions.path
     if conflict.label:
         subject = EntryName(versions.path, conflict.label)
-    elif conflict.reason is Reason.NUMBER and versions.kept is not None:
+    elif conflict.reason is ConflictReason.NUMBER and versions.kept is not None:
         subject = versions.kept.key
     if conflict.objection is not None:
         return Kind.IMPOSSIBLE.of(subject, conflict.reason, [conflict.objection])
@@ -95,8 +101,7 @@ def _merge_safely(
 ) -> tuple[list[MergedFile], list[Decision]]:
     """Merge what passes the result check. Each objection is added to ``vetoes``."""
     files = merge_files(trees, removals, objection, vetoes)
-    present = {file.path: file.content for file in trees.current.files.values()}
-    origin = {file.path: file.content for file in trees.kept.files.values()}
+    present, origin = files_of(trees)
     proposals = [*_proposals(files, removals)]
 
     def draft() -> Draft:
@@ -109,6 +114,13 @@ def _merge_safely(
 
     findings = settle(present, proposals, draft).decisions
     return files, findings
+
+
+def files_of(trees: ThreeTrees) -> tuple[Files, Files]:
+    """Return the cluster's files, and those of the kept tree."""
+    sides = (trees.current, trees.kept)
+    present, kept = ({file.path: file.content for file in x.files.values()} for x in sides)
+    return present, kept
 
 
 def context_of(present: Files, kept: Files, changes: Sequence[FileChange], ask: Ask) -> Context:
@@ -150,14 +162,6 @@ def _file_changes(files: Sequence[MergedFile]) -> list[FileChange]:
         else:
             others.append(change)
     return guests + others
-
-
-def _notes_on_parts(file: MergedFile) -> Iterator[Decision]:
-    path = file.versions.path
-    if file.merged_parts:
-        yield Kind.NOTE.of(path, MergeNote.PARTS_MERGED, map(printable, file.merged_parts))
-    if file.removed_parts:
-        yield Kind.NOTE.of(path, MergeNote.PARTS_REMOVED, map(printable, file.removed_parts))
 
 
 def _emptied_directories(

@@ -1,8 +1,7 @@
 """Records which kept trees are merged, and saves conflicts as files for the operator."""
 
 import os
-from collections.abc import Iterable, Iterator
-from itertools import count
+from collections.abc import Iterable
 from pathlib import Path
 from typing import Final
 
@@ -15,7 +14,6 @@ from pmxcfs.tools.planner.plan import FileChange, Plan
 from pmxcfs.tools.system.mount import Mount
 
 RECORDED_TREES_MAX: Final = 100
-VMID_MIN: Final = 100
 
 SIDES: Final = ("before", "this-node", "cluster")
 
@@ -50,15 +48,9 @@ def merged_trees(mountpoint: Path) -> dict[str, list[str]]:
     return {words[0]: words[1:] for line in lines.splitlines() if (words := line.split())}
 
 
-def free_vmids(guests: set[int], mountpoint: Path) -> Iterator[int]:
-    """Yield unused VMIDs in ascending order. ``guests`` are the VMIDs in use.
-
-    If both sides of a network partition created a guest with the same VMID, ``pmxcfs-ctl merge``
-    suggests one of these as a replacement. VMIDs that earlier runs of that command suggested are
-    skipped.
-    """
-    proposed = {number for numbers in merged_trees(mountpoint).values() for number in numbers}
-    return (each for each in count(VMID_MIN) if each not in guests and str(each) not in proposed)
+def proposed_vmids(mountpoint: Path) -> set[str]:
+    """Return the VMIDs that earlier merges have suggested for guests that need a new one."""
+    return {number for numbers in merged_trees(mountpoint).values() for number in numbers}
 
 
 def record_merged(

@@ -1,6 +1,5 @@
 """Prints the plan and the result of ``pmxcfs-ctl merge``."""
 
-import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
@@ -9,13 +8,14 @@ from pathlib import Path
 from pmxcfs.core.storage.kept.merge_bases import KeptTreeMetadata, has_older_base
 from pmxcfs.core.terminal.output import format_period, join_words, out, plural, printable
 from pmxcfs.core.three_way.results import Conflict, MergeNote
-from pmxcfs.core.three_way.text import LINES_MAX, changed_lines, section_headings
-from pmxcfs.tools.diff import difference, escaped, unified
+from pmxcfs.core.three_way.text import changed_lines
+from pmxcfs.tools.diff import difference
 from pmxcfs.tools.merge.conflict_commands import quote_path
 from pmxcfs.tools.merge.planning import decision_of
 from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind
-from pmxcfs.tools.planner.plan import DIRECTORY, FileChange, Plan
+from pmxcfs.tools.planner.plan import DIRECTORY, Plan
 from pmxcfs.tools.system.proxmox import GuestActivity
+from pmxcfs.tools.wording import table
 from pmxcfs.tools.wording import text as wording
 
 SHOWN_MAX = 6
@@ -23,8 +23,6 @@ SHOWN_MAX = 6
 
 SEPARATE_MAX = 3
 """If more conflicts than this have the same reason, it is printed only once."""
-
-_PART_NOTES = (MergeNote.PARTS_MERGED, MergeNote.PARTS_REMOVED)
 
 
 @dataclass(slots=True)
@@ -76,7 +74,7 @@ def show_origin(
     plan: Plan, path: Path, metadata: KeptTreeMetadata | None, *, has_base: bool
 ) -> None:
     """Print the effects of a merge, and which kept tree its changes come from."""
-    for line in wording.text_of([*plan.of_kind(Kind.EFFECT), *plan.of_kind(Kind.UNCHECKED)]):
+    for line in table.lines_below([*plan.of_kind(Kind.EFFECT), *plan.of_kind(Kind.UNCHECKED)]):
         out.print(line)
     if not (plan.changes or plan.failures):
         which = "all relevant changes" if plan.of_kind(Kind.KEPT) else "all changes"
@@ -97,16 +95,10 @@ def show_origin(
 
 
 def show_plan(plan: Plan, conflicts: Sequence[Conflict]) -> None:
-    """Print each change with its diff, and then everything that is not merged."""
-    parts = defaultdict(list)
-    for note in plan.decisions:
-        if note.reason in _PART_NOTES:
-            parts[note.subject].append(wording.sentence_of(note))
-    changes = sorted(plan.changes, key=lambda each: each.source or each.path)
-    written = (each for each in changes if each.after is not None)
-    removed = (each for each in changes if each.after is None and each.before is not DIRECTORY)
-    _show_list("To merge:", (x for each in written for x in _change_lines(each, parts[each.path])))
-    _show_list("To remove:", (line for each in removed for line in _change_lines(each, [])))
+    """Print the table of the changes, and then everything that is not merged."""
+    changes = (each for each in plan.changes if each.before is not DIRECTORY)
+    if rows := table.rows_of(changes, lambda *_: ("this node",)):
+        out.print("\n".join(["", *table.table_lines(rows)]))
     directories = (x for x in plan.failures if x.reason is MergeNote.DIRECTORY_WITHOUT_BASE)
     _show_list("Only on this node:", (f"{wording.name_of(x.subject)}/" for x in directories))
     removals = _conflict_lines([each for each in conflicts if each.is_removal], 0)
@@ -144,44 +136,7 @@ def _show_list(title: str, lines: Iterable[str]) -> None:
 
 
 def _avoided_harm(plan: Plan) -> list[str]:
-    findings = (each for each in plan.of_kind(Kind.NOTE) if each.reason not in _PART_NOTES)
-    return [line for _, line in wording.lines_of(findings)]
-
-
-def _change_lines(change: FileChange, parts: Sequence[str]) -> Iterator[str]:
-    """Yield a summary of a change, followed by its complete diff."""
-    yield _summary(change, parts)
-    for line in difference(change.path, *change.texts, section_diff, source=change.source):
-        yield f"    {escaped(line.expandtabs(4))}".rstrip()
-
-
-def section_diff(old: bytes, new: bytes) -> Iterator[bytes]:
-    """Yield a short diff whose hunks name their section, as in ``@@ line 12, in dir: local``."""
-    if old and new and max(old.count(b"\n"), new.count(b"\n")) > LINES_MAX:
-        yield b"@@ too long to compare in order; these lines are removed and added"
-        yield from changed_lines(old, new)
-        return
-    headings = section_headings(old.splitlines(keepends=True))
-    for line in unified(context=1)(old, new):
-        if not line.startswith((b"@", b"\\")):
-            yield line
-        elif old and new and (start := re.match(rb"@@ -(\d+)", line)):
-            heading = headings[int(start[1]) - 1]
-            yield b"@@ line " + start[1] + (b", in " + heading if heading else b"")
-
-
-def _summary(change: FileChange, parts: Sequence[str]) -> str:
-    name = printable(change.path)
-    if change.after is DIRECTORY:
-        return f"{name}/: new directory"
-    if change.before is None:
-        return f"{name}: new"
-    if change.after is None:
-        return f"{name}: removed on this node"
-    if change.source:
-        also = "" if change.before == change.after else ", and changed"
-        return f"{printable(change.source)}: moved to {name}{also}"
-    return f"{name}: changed ({'; '.join(parts)})" if parts else f"{name}: changed"
+    return [line for _, line in wording.lines_of(plan.of_kind(Kind.NOTE))]
 
 
 def _conflict_lines(conflicts: Sequence[Conflict], shown_max: int | None) -> Iterator[str]:

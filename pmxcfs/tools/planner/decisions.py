@@ -202,6 +202,7 @@ class Reason(Enum):
         "lost without a history, so the backup's version would bring back whatever was revoked "
         "since. It only returns if you name it: {subjects}"
     )
+    COPY_UNREADABLE = "some text of the saved copy belongs to no entry: {subjects}"
     RULE_MISSING = "an HA resource returns, but not the rules that it had: {subjects}"
     MAY_BE_EDITED_JOB = (
         "{subject} has newer lines, which may be edited versions of the jobs that it lacks"

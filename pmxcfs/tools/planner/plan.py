@@ -96,6 +96,7 @@ class Replacement:
         conf: the host's corosync.conf. Without one, the host is standalone.
         key: corosync's key. Without one, the present key stays.
         steps: the actions, and the changes of the tree, that the plan shows.
+        differences: the files in which the new tree differs from the present one.
         own_guests: the guests that belong to the host afterwards. No other may be running.
         at_risk: those of them that must not be running either, each with the reason.
         has_joined: an interrupted run has done all but the reload of corosync.
@@ -106,6 +107,7 @@ class Replacement:
     conf: bytes = b""
     key: bytes = b""
     steps: list[Decision | FileChange] = field(default_factory=list)
+    differences: list[FileChange] = field(default_factory=list)
     own_guests: set[int] = field(default_factory=set)
     at_risk: dict[int, Decision] = field(default_factory=dict)
     has_joined: bool = False

@@ -109,8 +109,9 @@ def restore(
 
     In both cases, each guest, entry or file gets the backup's whole version, or stays as it is. It
     stays if that version would drop a newer disk or snapshot, or break a reference. A lost file can
-    also return from the history. A revoked login or a replaced key only returns if you name it. If
-    anything stays, the exit status is 1, and the output has the command that would do more.
+    also return from the history. A changed firewall, SDN, a storage with another path or key, a
+    revoked login and a replaced key only go back if you name them. If anything stays, the exit
+    status is 1, and the output has the command that would do more.
 
     If you give neither WHAT nor --rollback, the whole host is restored, as after a disk failure:
     /etc/pve and corosync's key and configuration are replaced, and both services restart. The host

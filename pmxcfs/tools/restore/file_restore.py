@@ -86,8 +86,11 @@ def roll_back(
         return replace(plan, decisions=[*unchecked, *source.notes, *plan.decisions])
 
     plan = make_plan()
+    shows_lines = bool(names) and (is_exact or dialogue.as_json)
     method = WhileRunning(Job(RESTORE_NAME, make_plan), mount, keep_restore_point)
-    carry_out(plan, method, _wording(plan, source, names, keys, is_exact=is_exact), dialogue)
+    carry_out(
+        plan, method, _wording(plan, source, names, keys, shows_difference=shows_lines), dialogue
+    )
 
 
 def _later_guests(present: Files, source: Source, observed: Observed) -> list[bytes]:
@@ -108,7 +111,7 @@ def _ask_proxmox(present: Files, source: Source, observed: Observed) -> Context:
 
 
 def _wording(
-    plan: Plan, source: Source, names: Sequence[str], keys: Sequence[str], *, is_exact: bool
+    plan: Plan, source: Source, names: Sequence[str], keys: Sequence[str], *, shows_difference: bool
 ) -> Wording:
     subject = join_words([f"guest {x}" if x.isdecimal() else x for x in names] or [host_name()])
     if source.conf and not names:
@@ -121,6 +124,6 @@ def _wording(
         f"{subject} {'are' if len(keys or names) > 1 else 'is'} restored",
         advice_after_restore(plan, source.argument, is_named=bool(names)),
         next_commands(plan.next_steps, source.argument),
-        shows_difference=bool(names),
-        shows_whole_difference=is_exact,
+        source="saved copy" if source.is_single_file else "backup",
+        shows_difference=shows_difference,
     )

@@ -71,7 +71,7 @@ def _revert_changes(changes: list[FileChange], origin: Files, dialogue: Dialogue
         return plan
 
     method = WhileRunning(Job(RESTORE_NAME, make_plan, make_plan), mount, keep_restore_point)
-    wording = Wording("revert", question(), "the change is reverted")
+    wording = Wording("revert", question(), "the change is reverted", source="restore point")
     carry_out(make_plan(), method, wording, dialogue)
 
 
@@ -175,6 +175,6 @@ def _replace_host(
         plan.decisions.append(Kind.NOTE.of(None, Reason.NO_RESTORE_POINT))
     method = WhileStopped(check_again, partial(guards.check_host, plan), keeps_restore_point)
     asked = " ".join([*conditions, f"Restore {host_name()}?"])
-    carry_out(
-        plan, method, Wording("restore", asked, f"{host_name()} is restored", advice), dialogue
-    )
+    source = "restore point" if plan.replacement and plan.replacement.is_revert else "backup"
+    wording = Wording("restore", asked, f"{host_name()} is restored", advice, source=source)
+    carry_out(plan, method, wording, dialogue)

@@ -16,7 +16,7 @@ from pmxcfs.tools.planner.plan import Plan
 from pmxcfs.tools.restore import restore_points
 from pmxcfs.tools.restore.database_swap import replace_host
 from pmxcfs.tools.system.mount import Mount
-from pmxcfs.tools.wording.text import lines_of, stayed, summary_of_stayed
+from pmxcfs.tools.wording.text import lines_of, names_of, stayed, summary_of_stayed
 
 
 @dataclass(frozen=True, slots=True)
@@ -29,8 +29,9 @@ class Wording:
     advice: str = ""
     """How to get what has stayed."""
     next_commands: Sequence[str] = ()
+    source: str = ""
+    """Where the versions come from."""
     shows_difference: bool = False
-    shows_whole_difference: bool = False
     repeats_revert: bool = False
 
 
@@ -80,8 +81,8 @@ def carry_out(
 ) -> None:
     """Show, ask, keep a restore point, write and report. Raise CommandError unless all is done."""
     if wording.shows_difference:
-        dialogue.show_difference(plan, is_whole=wording.shows_whole_difference)
-    dialogue.show(plan, plan.steps)
+        dialogue.show_difference(plan)
+    dialogue.show(plan, wording.source)
     dialogue.result["stayed"] = stayed(plan.decisions)
     if wording.noun == "restore":
         dialogue.result["next"] = [*wording.next_commands]
@@ -94,7 +95,10 @@ def carry_out(
     if plan.failures:
         made = plural(len(plan.changes), "change")
         state = "would not be complete" if dialogue.is_dry_run else f"is not complete ({made} made)"
-        lines = [f"the {wording.noun} {state}:", *(line for _, line in lines_of(plan.failures))]
+        subjects = names_of(each.subject for each in plan.failures)
+        lines = [f"the {wording.noun} {state}: see the reasons above for {subjects or 'that'}"]
+        if dialogue.as_json:  # a program only gets this sentence
+            lines[:] = [f"the {wording.noun} {state}:", *(x for _, x in lines_of(plan.failures))]
         lines.append(_last_line(plan, wording, dialogue, is_done=False))
         raise CommandError("\n  ".join(filter(None, [*lines, *more])))
     if last_line := _last_line(plan, wording, dialogue, is_done=is_agreed):

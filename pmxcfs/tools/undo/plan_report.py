@@ -14,10 +14,9 @@ from pmxcfs.core.terminal.output import format_time, join_words, plural, printab
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.core.tree.paths import is_temporary_file
 from pmxcfs.tools.check import ACCEPTABLE, Finding
-from pmxcfs.tools.diff import print_diff
 from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind
 from pmxcfs.tools.planner.effects import effects_of
-from pmxcfs.tools.planner.plan import FileChange, Plan, node_of
+from pmxcfs.tools.planner.plan import FileChange, Plan, node_of, unit_at, units_changed_by
 from pmxcfs.tools.planner.undo_reasons import Remedy, UndoReason
 from pmxcfs.tools.timeline.authors import by_author, gap_period, other_node
 from pmxcfs.tools.timeline.recorded import ABSENT, DIRECTORY, EMPTY, ToRevision
@@ -26,12 +25,11 @@ from pmxcfs.tools.undo.proposals.cases import related_path
 from pmxcfs.tools.undo.proposals.check_input import DUPLICATES
 from pmxcfs.tools.undo.proposals.differences import Difference, Facts, Request, find_differences
 from pmxcfs.tools.undo.proposals.plan import override_for, path_of, plan_undo, refusals_in
+from pmxcfs.tools.wording import table
 from pmxcfs.tools.wording import text as wording
 
 SEPARATE_MAX: Final = 3
 """If more paths than this are left for the same reasons, they share one explanation and command."""
-
-DIFF_BYTES_MAX: Final = 2**19
 
 _PURPOSE_OF_OVERRIDE: Final[dict[Enum, Remedy]] = {
     UndoReason.IS_NEW: Remedy.REMOVE,
@@ -51,15 +49,12 @@ class PlanReport:
         self._differences = find_differences(facts, request)
 
     def show(self, plan: Plan) -> None:
-        """Print the effects, the changes, the warnings, and then the paths that are left."""
-        _say(plan.of_kind(Kind.EFFECT))
-        if len(plan.changes) > SHOWN_MAX:
-            for line in wording.short_steps(plan.changes):
-                echo(line)
-        else:
-            for change in sorted(plan.changes, key=lambda each: each.path):
-                self._show_change(change)
-        _say([*plan.of_kind(Kind.WARNING), *plan.of_kind(Kind.UNCHECKED)])
+        """Print the table, the effects, the warnings, and then why paths are left."""
+        rows = table.rows_of(plan.changes, self._source_of, self._staying(plan))
+        if rows:
+            echo("\n".join(table.table_lines(rows)))
+        _say(each for each in plan.of_kind(Kind.EFFECT) if each.reason not in table.IN_TABLE)
+        _say([*plan.of_kind(Kind.WARNING), *plan.of_kind(Kind.UNCHECKED), *plan.of_kind(Kind.NOTE)])
         refusals = refusals_in(plan)
         if len(self._differences) == 1 and not refusals and not plan.of_kind(Kind.WARNING):
             self._offer_skipped_revision(*self._differences.values())
@@ -69,23 +64,23 @@ class PlanReport:
 
     # Changes
 
-    def _show_change(self, change: FileChange) -> None:
-        difference = self._differences[change.path]
-        if change.after is None:
-            verb, undone = "remove", "created"
-        elif difference.present is ABSENT:
-            verb, undone = "restore", "moved" if change.source else "removed"
-        else:
-            verb, undone = "revert", "changed"
-        last = difference.goal.undone[-1].revision
-        what = f"{undone} {format_time(last.time_ms / 1000)} {by_author(last)}".rstrip()
-        echo(f"{verb:<8} {self._name(change.path)}  ({what})")
-        if not isinstance(change.after, bytes):
-            return
-        if sum(map(len, change.texts)) > DIFF_BYTES_MAX:
-            echo(f"{printable(change.path)} is too large, so its difference is not shown")
-        else:
-            print_diff(wording.difference_of(change))
+    def _source_of(self, _unit: object, change: FileChange) -> tuple[str, ...]:
+        """Name the oldest change that is undone. A long plan stays readable without that."""
+        if len(self._differences) > table.DETAILED_ROWS_MAX:
+            return ("history",)
+        first = self._differences[change.path].goal.undone[0].revision
+        return (f"before {format_time(first.time_ms / 1000)}", by_author(first))
+
+    def _staying(self, plan: Plan) -> dict[int | bytes | EntryName, FileChange | None]:
+        """Return the units that a plan leaves out, with what the undo would have changed."""
+        staying: dict[int | bytes | EntryName, FileChange | None] = {}
+        for path in dict.fromkeys(map(path_of, plan.failures)):
+            difference = self._differences[path]
+            if difference.content is None:
+                staying[unit_at(path)] = None
+            else:
+                staying |= units_changed_by(difference.change)
+        return staying
 
     def _offer_skipped_revision(self, difference: Difference) -> None:
         """Say how many revisions lie between a file's present content and the restored one."""

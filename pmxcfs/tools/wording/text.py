@@ -11,16 +11,13 @@ from enum import Enum
 from itertools import groupby
 from typing import Final
 
-from pmxcfs.core.terminal.output import guest_counts, join_words, plural, printable
+from pmxcfs.core.terminal.output import guest_counts, join_words, printable
 from pmxcfs.tools.diff import difference, shown_names, unified
 from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind, Reason, Subject
 from pmxcfs.tools.planner.plan import DIRECTORY, FileChange, NextStep, Plan
 
 ITEMS_MAX: Final = 20
 """A line lists at most this many items. JSON has all of them."""
-
-STEPS_MAX: Final = 10
-"""More changes than this in one directory are shown as one line."""
 
 PREFIXES: Final = {
     Kind.WARNING: "warning: ",
@@ -38,14 +35,18 @@ KEPT_PARTS: Final[dict[Enum, str]] = {
 """How the last line names what stays, if that is only a part of the subject."""
 
 
-def lines_of(decisions: Iterable[Decision]) -> Iterator[tuple[Kind, str]]:
-    """Yield the sentences of a plan in the order of their kinds, without the kind's prefix."""
+def groups_of(decisions: Iterable[Decision]) -> list[list[Decision]]:
+    """Return the decisions that share each sentence, in the order of their kinds."""
     groups: defaultdict[object, list[Decision]] = defaultdict(list)
     for each in sorted(dict.fromkeys(decisions), key=lambda each: each.kind.value):
         is_shared = "{subject}" not in each.reason.value
         groups[(each.kind, each.reason, each.facts) if is_shared else each].append(each)
-    for group in groups.values():
-        yield group[0].kind, _sentence(group)
+    return list(groups.values())
+
+
+def lines_of(decisions: Iterable[Decision]) -> Iterator[tuple[Kind, str]]:
+    """Yield the sentences of a plan in the order of their kinds, without the kind's prefix."""
+    return ((group[0].kind, _sentence(group)) for group in groups_of(decisions))
 
 
 def text_of(decisions: Iterable[Decision]) -> list[str]:
@@ -66,23 +67,26 @@ def sentence_of(decision: Decision) -> str:
     return _sentence([decision])
 
 
+def subject_as_json(subject: Subject) -> dict[str, object]:
+    """Return a subject as a JSON object."""
+    match subject:
+        case int(vmid):
+            return {"guest": vmid}
+        case bytes(path):
+            return {"path": printable(path)}
+        case EntryName(path, name):
+            return {"path": printable(path), "entry": printable(name)}
+        case str(name):
+            return {"name": name}
+        case _:
+            return {}
+
+
 def as_json(decision: Decision) -> dict[str, object]:
     """Return a decision as a JSON object."""
-    subject: dict[str, object]
-    match decision.subject:
-        case int(vmid):
-            subject = {"guest": vmid}
-        case bytes(path):
-            subject = {"path": printable(path)}
-        case EntryName(path, name):
-            subject = {"path": printable(path), "entry": printable(name)}
-        case str(name):
-            subject = {"name": name}
-        case _:
-            subject = {}
     return {
         "kind": decision.kind.name.lower(),
-        "subject": subject,
+        "subject": subject_as_json(decision.subject),
         "reason": decision.reason.name.lower(),
         "details": list(shown_names(decision.details)),
         "facts": _shown_facts(decision),
@@ -175,12 +179,17 @@ def names_of(subjects: Iterable[Subject]) -> str:
 
 
 def vmid_list(vmids: Iterable[int]) -> str:
-    """List VMIDs. More than three consecutive ones are shown as a range."""
+    """List VMIDs in a sentence."""
+    return listed(vmid_ranges(vmids), 5 * ITEMS_MAX)
+
+
+def vmid_ranges(vmids: Iterable[int]) -> list[str]:
+    """Return sorted VMIDs. More than three consecutive ones are one range."""
     items = []
     for _, pairs in groupby(enumerate(sorted(vmids)), key=lambda pair: pair[1] - pair[0]):
         run = [str(vmid) for _, vmid in pairs]
         items += [f"{run[0]}-{run[-1]}"] if len(run) > 3 else run
-    return listed(items, 5 * ITEMS_MAX)
+    return items
 
 
 def listed(items: Sequence[str], limit: int = ITEMS_MAX) -> str:
@@ -204,24 +213,6 @@ def step_of(step: Decision | FileChange) -> str:
     if step.after is DIRECTORY:
         return f"create {name}/"
     return f"{'remove' if step.after is None else 'write'} {name}"
-
-
-def short_steps(steps: Iterable[Decision | FileChange]) -> Iterator[str]:
-    """Yield the lines for steps. Many similar changes in one directory share a line."""
-    groups: defaultdict[object, list[Decision | FileChange]] = defaultdict(list)
-    for step in steps:
-        is_file = isinstance(step, FileChange) and isinstance(step.after, bytes)
-        groups[_directories_of(step) if isinstance(step, FileChange) and is_file else step].append(
-            step
-        )
-    for group in groups.values():
-        first = group[0]
-        if len(group) <= STEPS_MAX or isinstance(first, Decision):
-            yield from map(step_of, group)
-            continue
-        source, target = _directories_of(first)
-        files = plural(len(group), "file")
-        yield f"move {files} from {source} to {target}" if source else f"write {files} in {target}"
 
 
 def difference_of(change: FileChange) -> list[bytes]:
@@ -251,8 +242,11 @@ def _shown_facts(decision: Decision) -> dict[str, str]:
 def _sentence(group: Sequence[Decision]) -> str:
     first = group[0]
     by_details: defaultdict[tuple[str, ...], list[Subject]] = defaultdict(list)
+    of_subject: defaultdict[Subject, dict[str, None]] = defaultdict(dict)
     for each in group:
-        by_details[each.details].append(each.subject)
+        of_subject[each.subject] |= dict.fromkeys(each.details)
+    for subject, own in of_subject.items():
+        by_details[tuple(own)].append(subject)
     parts = []
     numbers = []
     for details, subjects in by_details.items():
@@ -278,9 +272,3 @@ def _joined_parts(parts: Sequence[str]) -> str:
 
 def _kept_part(decision: Decision, names: str) -> str:
     return KEPT_PARTS.get(decision.reason, "{}").format(names)
-
-
-def _directories_of(change: FileChange) -> tuple[str, str]:
-    """Return the directories from which and into which a change puts a file."""
-    source, target = (path.rpartition(b"/")[0] for path in (change.source or b"", change.path))
-    return printable(source), printable(target) or "/etc/pve"

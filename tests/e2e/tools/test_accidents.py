@@ -99,7 +99,7 @@ def test_a_cluster_survives_a_lost_guest_the_loss_of_all_files_and_a_dead_node(m
             said, status = restore_where_guests_run(cook, world, restore)
         assert (status in (0, 1), "Traceback" in said) == (True, False), said
         assert [*world.faults_of_rollback(*read(cook), said, is_success=not status)] == [], said
-        assert said.startswith("guests that return to") or daemon == "stock", said
+        assert said.startswith("UNIT ") or daemon == "stock", said
     cook.run("node2", "systemctl restart pve-cluster")
     cook.until("node2", "grep nodelist /etc/pve/.members && touch /etc/pve/user.cfg")
 

@@ -304,7 +304,7 @@ def test_undo_restores_a_removed_directory_including_private_keys(ctl):
     subprocess.run(["rm", "-r", node], check=True)
     said = ctl.run("undo", "--yes", str(node)).stdout
     assert contents(node) == before
-    assert "restore  nodes/node2/qemu-server/100.conf" in said
+    assert re.search("guest 100 +on node2.* create", said)
     assert re.search(r"by testnode .*rm", said)
     assert "secret of priv" not in said
     assert "secret of pve-ssl" not in said
@@ -346,7 +346,7 @@ def test_nothing_is_written_without_confirmation(ctl):
     (place / "file").write_text("old\n")
     shell(ctl, "rm asked/file")
     said = ctl.run("undo", str(place), status=1)
-    assert "restore  asked/file" in said.stdout
+    assert re.search("asked/file .* create", said.stdout)
     assert not (place / "file").exists(), "nobody has agreed"
     ctl.run_printed(*printed_commands(said.stdout))
     assert (place / "file").exists()

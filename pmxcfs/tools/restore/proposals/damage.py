@@ -28,7 +28,8 @@ def pieces_of(path: bytes, content: bytes, in_backup: bytes) -> list[Piece]:
     missing = old.keys() - entries_of(path, content).keys()
     if kind_of(path).syntax is not Syntax.SECTIONS:
         return [*_lines(path, content, in_backup, missing)]
-    unreadable = {*unreadable_in(path, content)} - {*unreadable_in(path, in_backup)}
+    now, then = ({x.strip() for x in unreadable_in(path, each)} for each in (content, in_backup))
+    unreadable = now - then
     pieces = []
     for paragraph in re.split(rb"(?<=\n\n)", content):
         sections = sections_of(paragraph)
@@ -42,7 +43,7 @@ def pieces_of(path: bytes, content: bytes, in_backup: bytes) -> list[Piece]:
             pieces.append(Piece(paragraph, cut))
             continue
         for each in sections:
-            is_damage = not each.type and each.text in unreadable
+            is_damage = not each.type and each.text.strip() in unreadable
             pieces.append(Piece(each.text, owners if is_damage else frozenset()))
     return pieces
 

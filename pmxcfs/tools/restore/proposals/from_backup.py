@@ -13,12 +13,11 @@ from functools import partial
 
 from pmxcfs.core.pve import ipam, users
 from pmxcfs.core.pve.entries import entries_of, guests_of, has_entries, with_entries
-from pmxcfs.core.pve.files import LOGIN_SECRETS, SDN, STORAGES, guest_owning, kind_of
+from pmxcfs.core.pve.files import LOGIN_SECRETS, SDN, guest_owning, kind_of
 from pmxcfs.core.pve.needs import USERS
 from pmxcfs.core.terminal.output import printable
 from pmxcfs.core.tree.paths import COROSYNC_CONF
 from pmxcfs.tools.check import Context, Finding
-from pmxcfs.tools.check.inventory import is_on_undefined_storage
 from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind, Reason
 from pmxcfs.tools.planner.effects import effects_of
 from pmxcfs.tools.planner.plan import (
@@ -207,13 +206,10 @@ def _last_revisions(
 
 
 def _is_accepted(scene: Scene, guests: Guests, harm: Decision) -> bool:
-    """Not even ``--exact`` replaces a later guest. ``--only`` can correct a mistyped storage."""
+    """Not even ``--exact`` replaces a later guest."""
     selection = scene.selection
     if harm.reason is Finding.IDENTITY_CHANGES and isinstance(harm.subject, int):
         return selection.is_exact and not guests.has_later_identity(harm.subject)
-    if harm.reason is Finding.ASSET_LOST and selection.keys and not selection.is_exact:
-        storages = entries_of(STORAGES, scene.present.files.get(STORAGES, b""))
-        return bool(storages) and all(is_on_undefined_storage(x, storages) for x in harm.details)
     return selection.is_exact
 
 

@@ -71,6 +71,7 @@ class Report:
             *self._newer_parts_that_are_lost(units),
             *self._entries_that_are_lost(units),
             *self._unreadable_files(),
+            *self._unreadable_copy(),
             *self._guests_without_any_version(),
             *self._guests_that_have_left_the_nodes(),
             *self._broken_references(),
@@ -278,6 +279,14 @@ class Report:
             if numbers:
                 places = [f"line {each}" for each in sorted(numbers) if each]
                 yield Kind.IMPOSSIBLE.of(subjects[path], Reason.STILL_DAMAGED, places)
+
+    def _unreadable_copy(self) -> Iterator[Decision]:
+        """An entry may be missing from the result because a saved copy has a typo."""
+        for path in self._scene.selection.named if self._context.is_single_file else ():
+            text = self._backup.get(path, b"")
+            if has_entries(path) and (parts := [*numbered_unreadable(path, text)]):
+                lines = (f"line {number}" for number, _ in parts)
+                yield Kind.IMPOSSIBLE.of(path, Reason.COPY_UNREADABLE, lines)
 
     def _in_backup(self, subject: int | bytes) -> bytes:
         if isinstance(subject, int):

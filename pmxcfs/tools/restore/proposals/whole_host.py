@@ -40,6 +40,7 @@ from pmxcfs.tools.restore.proposals.whole_tree import (
     adapt_backup,
     check_replacement,
     describe_replacement,
+    differences_between,
     guests_at_risk,
     keep_storage_keys,
 )
@@ -94,6 +95,7 @@ def plan_restore(
     wanted = backup.after(changes)
     changed = format_time(source.tree.root.mtime)
     steps.append(Kind.STEP.of(None, Reason.RESTORE_TREE, _nodes_of_guests(wanted), time=changed))
+    replacement.differences = [*differences_between(here.snapshot, wanted)]
     replacement.own_guests = _guests_on(here.name, wanted)
     replacement.at_risk = guests_at_risk(here.snapshot, wanted)
 
@@ -137,11 +139,13 @@ def plan_host_revert(here: ThisHost, kept: Source, conf: bytes, ask: Ask = ask_n
     wanted = kept.snapshot
     if lists_several_nodes(conf_of(here.snapshot)):
         plan = Plan([], [Kind.EFFECT.of(None, Reason.LEAVES_CLUSTER)])
+        differences = []
         plan.decisions += check_replacement(Snapshot({}), wanted, ask)  # the cluster loses nothing
     else:
         is_same = is_same_installation(here, wanted)
         plan = keep_storage_keys(here.snapshot, wanted, is_same_installation=is_same)
         result = wanted.after(plan.changes)
+        differences = [*differences_between(here.snapshot, result)]
         plan.decisions += describe_replacement(here.snapshot, result, here.name, ask)
     if lists_several_nodes(conf) or lists_several_nodes(kept.conf):
         plan.decisions.append(Kind.EFFECT.of(None, Reason.AWAITS_CLUSTER))
@@ -150,6 +154,7 @@ def plan_host_revert(here: ThisHost, kept: Source, conf: bytes, ask: Ask = ask_n
         conf,
         kept.key,
         steps=[Kind.STEP.of(None, Reason.REVERT_HOST, _nodes_of_guests(wanted))],
+        differences=differences,
         own_guests=_guests_on(here.name, wanted),
         at_risk=guests_at_risk(here.snapshot, wanted),
         is_revert=True,

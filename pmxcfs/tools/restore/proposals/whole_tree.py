@@ -34,7 +34,7 @@ def adapt_backup(present: Snapshot, backup: Snapshot, *, is_same_installation: b
         content = rolled_back(path, current, in_backup or b"")
         if content != in_backup:
             plan.changes.append(FileChange(path, in_backup, content))
-            if path != CLUSTER_ID:
+            if path != CLUSTER_ID and kind_of(path).syntax is not Syntax.ID_RANGES:
                 plan.decisions.append(_note_what_stays(path))
     return plan
 
@@ -109,7 +109,7 @@ def check_replacement(present: Snapshot, wanted: Snapshot, ask: Ask) -> list[Dec
 
 def describe_replacement(present: Snapshot, wanted: Snapshot, me: str, ask: Ask) -> list[Decision]:
     """Return what a replacement means."""
-    differences = list(_differences(present, wanted))
+    differences = list(differences_between(present, wanted))
     decisions = [*effects_of(differences), *check_replacement(present, wanted, ask)]
     decisions += guests_at_risk(present, wanted).values()
     if managed_guests(wanted.files.get(HA_RESOURCES, b"")):
@@ -122,7 +122,7 @@ def describe_replacement(present: Snapshot, wanted: Snapshot, me: str, ask: Ask)
     return decisions
 
 
-def _differences(present: Snapshot, wanted: Snapshot) -> Iterator[FileChange]:
+def differences_between(present: Snapshot, wanted: Snapshot) -> Iterator[FileChange]:
     """Yield each file that differs. A guest that is on another node counts as one move."""
     places = places_of(present.files)
     origins = {

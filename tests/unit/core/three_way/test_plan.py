@@ -2,7 +2,7 @@
 
 import pytest
 
-from pmxcfs.core.three_way.results import Reason, Removals
+from pmxcfs.core.three_way.results import ConflictReason, Removals
 from pmxcfs.tools.planner.plan import FileChange
 from tests.support.scenes.merge import (
     GUESTS,
@@ -41,19 +41,19 @@ def test_identical_changes_on_both_sides_need_no_merge():
 def test_removals_in_the_kept_tree_are_only_proposed():
     plan = merged([remove("storage.cfg")], [])
     assert plan.changes == ()
-    assert reasons(plan) == {"storage.cfg": Reason.REMOVAL}
+    assert reasons(plan) == {"storage.cfg": ConflictReason.REMOVAL}
 
 
 @pytest.mark.parametrize(
     ("there", "here", "reason"),
     [
-        (remove("storage.cfg"), write("storage.cfg", "2"), Reason.REMOVED_HERE),
-        (write("storage.cfg", "2"), remove("storage.cfg"), Reason.REMOVED_IN_CLUSTER),
-        (write("storage.cfg", "1 1"), write("storage.cfg", "2 2"), Reason.BOTH),
-        (write("ceph.conf", "1"), write("ceph.conf", "2"), Reason.OVERLAP),
-        (write("new", "1"), write("new", "2"), Reason.BOTH),
-        (write("new", "1"), write("new/file", "2"), Reason.NO_PLACE),
-        (write("new/file", "1"), write("new", "2"), Reason.NO_PLACE),
+        (remove("storage.cfg"), write("storage.cfg", "2"), ConflictReason.REMOVED_HERE),
+        (write("storage.cfg", "2"), remove("storage.cfg"), ConflictReason.REMOVED_IN_CLUSTER),
+        (write("storage.cfg", "1 1"), write("storage.cfg", "2 2"), ConflictReason.BOTH),
+        (write("ceph.conf", "1"), write("ceph.conf", "2"), ConflictReason.OVERLAP),
+        (write("new", "1"), write("new", "2"), ConflictReason.BOTH),
+        (write("new", "1"), write("new/file", "2"), ConflictReason.NO_PLACE),
+        (write("new/file", "1"), write("new", "2"), ConflictReason.NO_PLACE),
     ],
 )
 def test_conflict_keeps_the_cluster_version(there, here, reason):
@@ -75,12 +75,12 @@ def test_guest_move_on_one_side_is_combined_with_edits_on_the_other(step):
 @pytest.mark.parametrize(
     ("there", "here", "reason"),
     [
-        ([write(VM, guest(1))], [write(VM, f"{guest()}\n[snap]\n{guest()}")], Reason.BOTH),
-        ([write(VM, guest(1))], [write(VM, guest(more="agent: 1\n"))], Reason.BOTH),
-        ([write(VM, guest(more="scsi0: a:b\n"))], [move(VM, MOVED)], Reason.BOTH),
-        ([move(VM, MOVED)], [write(VM, guest(uuid="bbb"))], Reason.OTHER_GUEST),
-        ([write(VM, guest(more="lock: backup\n"))], [], Reason.LOCKED),
-        ([move(VM, MOVED)], [write(VM, guest(more="lock: backup\n"))], Reason.LOCKED),
+        ([write(VM, guest(1))], [write(VM, f"{guest()}\n[snap]\n{guest()}")], ConflictReason.BOTH),
+        ([write(VM, guest(1))], [write(VM, guest(more="agent: 1\n"))], ConflictReason.BOTH),
+        ([write(VM, guest(more="scsi0: a:b\n"))], [move(VM, MOVED)], ConflictReason.BOTH),
+        ([move(VM, MOVED)], [write(VM, guest(uuid="bbb"))], ConflictReason.OTHER_GUEST),
+        ([write(VM, guest(more="lock: backup\n"))], [], ConflictReason.LOCKED),
+        ([move(VM, MOVED)], [write(VM, guest(more="lock: backup\n"))], ConflictReason.LOCKED),
     ],
 )
 def test_guest_conflict_extends_to_files_that_refer_to_it(there, here, reason):
@@ -96,7 +96,7 @@ def test_guest_conflict_extends_to_files_that_refer_to_it(there, here, reason):
     plan = merged([*there, *(write(*each) for each in naming.items())], here, [write(VM, guest())])
     found = reasons(plan)
     assert plan.changes == ()
-    assert {found.pop(path) for path in naming} <= {Reason.NAMES, Reason.CLAIMED}
+    assert {found.pop(path) for path in naming} <= {ConflictReason.NAMES, ConflictReason.CLAIMED}
     assert list(found.values()) == [reason]
 
 
@@ -110,7 +110,9 @@ def test_guest_with_changed_vmid_is_renamed_and_never_duplicated():
     assert merged([move(VM, other)], [remove(VM)]).changes == ()
 
 
-@pytest.mark.parametrize(("step", "reason"), [(1, Reason.NAMES), (-1, Reason.NAMED)])
+@pytest.mark.parametrize(
+    ("step", "reason"), [(1, ConflictReason.NAMES), (-1, ConflictReason.NAMED)]
+)
 def test_no_guest_gets_a_disk_on_a_storage_that_the_other_side_has_removed(step, reason):
     sides = [[write(VM, guest(more="scsi0: local:100/a.raw\n"))], [write("storage.cfg", "")]]
     plan = merged(*sides[::step], [write(VM, guest())])
@@ -275,13 +277,13 @@ def test_a_guest_moved_to_two_nodes_stays_where_the_cluster_has_it():
     old = f"{GUESTS}/101.conf"
     there, here = (f"nodes/{node}/qemu-server/101.conf" for node in ("two", "three"))
     plan = merged([move(old, there)], [move(old, here)])
-    assert (plan.changes, reasons(plan)) == ((), {here: Reason.BOTH})
+    assert (plan.changes, reasons(plan)) == ((), {here: ConflictReason.BOTH})
 
 
 @pytest.mark.parametrize("place", [GUESTS, "nodes/two/qemu-server", "nodes/two/lxc"])
 def test_a_vmid_that_both_sides_used_is_a_conflict(place):
     plan = merged([write(f"{GUESTS}/105.conf", "name: x\n")], [write(f"{place}/105.conf", "a: 1")])
-    assert (plan.changes, reasons(plan)) == ((), {f"{place}/105.conf": Reason.NUMBER})
+    assert (plan.changes, reasons(plan)) == ((), {f"{place}/105.conf": ConflictReason.NUMBER})
 
 
 def test_directory_renamed_on_one_side_is_not_recreated():
@@ -291,7 +293,7 @@ def test_directory_renamed_on_one_side_is_not_recreated():
         remove(GUESTS),
     ]
     new = f"{GUESTS}/102.conf"
-    assert reasons(merged([write(new, "name: d\n")], renamed)) == {new: Reason.NO_PLACE}
+    assert reasons(merged([write(new, "name: d\n")], renamed)) == {new: ConflictReason.NO_PLACE}
     assert merged(renamed, []).emptied == (GUESTS.encode(),)
 
 
@@ -301,7 +303,7 @@ def test_ha_state_locks_and_temporary_files_are_never_merged():
         *("nodes/one/lrm_status", "priv/lock/file", "storage.cfg.tmp.77"),
     )
     plan = merged([write(path, "new") for path in paths], [])
-    assert (plan.changes, reasons(plan)) == ((), {"corosync.conf": Reason.NEVER})
+    assert (plan.changes, reasons(plan)) == ((), {"corosync.conf": ConflictReason.NEVER})
     assert set(map(bytes.decode, plan.skipped)) == set(paths[1:]) - {"priv/lock/file"}
 
 
@@ -310,7 +312,10 @@ def test_a_key_and_its_certificate_are_taken_together_or_not_at_all():
     both = [write(key, "key 2"), write(certificate, "pem 2")]
     assert changes(merged(both, [])) == {key: "key 2", certificate: "pem 2"}
     plan = merged(both, [write(certificate, "pem 3")])
-    assert (plan.changes, reasons(plan)) == ((), {key: Reason.PAIR, certificate: Reason.BOTH})
+    assert (plan.changes, reasons(plan)) == (
+        (),
+        {key: ConflictReason.PAIR, certificate: ConflictReason.BOTH},
+    )
 
 
 def test_empty_directories_are_merged():
@@ -329,14 +334,16 @@ def test_last_change_is_merged_if_the_cluster_provably_never_received_it():
     last = edited(certain, write("datacenter.cfg", "last"), write("last", "1"))
     plan = merge_trees([last.tree, certain.tree], last.tree, certain.tree)
     assert [change.path for change in plan.changes] == [b"datacenter.cfg"]
-    assert reasons(plan) == {"last": Reason.UNKNOWN_BASE}, "it may have got it, and removed it"
+    assert reasons(plan) == {"last": ConflictReason.UNKNOWN_BASE}, (
+        "it may have got it, and removed it"
+    )
 
 
 def test_outdated_merge_base_does_not_resurrect_a_destroyed_guest():
     stale, new = base(), f"{GUESTS}/300.conf"
     true = edited(stale, write(new, "name: x"), write("shared", "1"))
     plan = merge_trees([stale.tree], true.tree, edited(true, remove(new)).tree)
-    assert (plan.changes, reasons(plan)) == ((), {new: Reason.UNKNOWN_BASE})
+    assert (plan.changes, reasons(plan)) == ((), {new: ConflictReason.UNKNOWN_BASE})
 
 
 @pytest.mark.parametrize(
@@ -368,7 +375,7 @@ def test_an_unknown_private_file_is_added_but_not_replaced():
         write(path, "new")(kept)
     plan = merge_trees([common.tree], kept.tree, common.tree)
     assert [each.path for each in plan.changes] == [b"priv/added"]
-    assert reasons(plan) == {"priv/vendor": Reason.UNKNOWN_SECRET}
+    assert reasons(plan) == {"priv/vendor": ConflictReason.UNKNOWN_SECRET}
 
 
 COPY = f"{GUESTS}/1100.conf"
@@ -386,13 +393,13 @@ POOL = "zfspool: {}\n\tpool tank\n\n"
 def test_changes_whose_combination_is_harmful_are_conflicts(there, here):
     plan = merged([there, write("notes", "x")], [here], [write("storage.cfg", "")], Removals.TOO)
     assert [change.path for change in plan.changes] == [b"notes"]
-    assert list(reasons(plan).values()) == [Reason.UNSAFE_RESULT]
+    assert list(reasons(plan).values()) == [ConflictReason.UNSAFE_RESULT]
 
 
 def test_only_the_ha_resource_without_a_guest_is_left_out():
     plan = merged([write("ha/resources.cfg", "vm: 100\n\nvm: 7\n")], [])
     assert [change.after.strip() for change in plan.changes] == [b"vm: 100"]
-    assert reasons(plan) == {"ha/resources.cfg": Reason.UNSAFE_RESULT}
+    assert reasons(plan) == {"ha/resources.cfg": ConflictReason.UNSAFE_RESULT}
 
 
 @pytest.mark.parametrize("removals", Removals)

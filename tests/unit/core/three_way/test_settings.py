@@ -5,7 +5,7 @@ from base64 import b64encode
 import pytest
 
 from pmxcfs.core.pve.answers import Complaint
-from pmxcfs.core.three_way.results import Reason, Removals
+from pmxcfs.core.three_way.results import ConflictReason, Removals
 from pmxcfs.tools.check import Context
 from tests.support.scenes.merge import (
     changes,
@@ -95,7 +95,7 @@ def test_a_combination_that_proxmox_rejects_is_a_conflict_and_the_rest_is_merged
     edits = ([write("storage.cfg", text)] for text in (there, here, STORAGE))
     plan = merged(*edits, ask=lambda *_: Context(read=read))
     assert [change.after.decode() for change in plan.changes] == [here + other]
-    assert reasons(plan) == {"storage.cfg": Reason.UNSAFE_RESULT}
+    assert reasons(plan) == {"storage.cfg": ConflictReason.UNSAFE_RESULT}
 
 
 def test_a_new_comment_in_a_section_is_not_dropped():
@@ -107,7 +107,7 @@ def test_a_combined_section_does_not_refer_to_a_removed_storage():
     before = [write("jobs.cfg", JOB), write("storage.cfg", STORAGE + "dir: b\n\tpath /b\n")]
     here = [write("jobs.cfg", JOB.replace("2:00", "3:00")), write("storage.cfg", STORAGE)]
     plan = merged([write("jobs.cfg", JOB.replace("storage a", "storage b"))], here, before)
-    assert (plan.changes, reasons(plan)) == ((), {"jobs.cfg": Reason.NAMES})
+    assert (plan.changes, reasons(plan)) == ((), {"jobs.cfg": ConflictReason.NAMES})
 
 
 def test_one_conflicting_option_does_not_hold_back_the_others():

@@ -1,9 +1,8 @@
-"""Line-based merges and diffs."""
+"""Line-based merges."""
 
 import pytest
 
 from pmxcfs.core.three_way.text import LINES_MAX, merged_text
-from pmxcfs.tools.merge.report import section_diff
 
 RULES = b"[group a]\n\nIN DROP\nIN REJECT\nOUT DROP\n"
 
@@ -36,16 +35,3 @@ def test_changes_of_different_lines_are_combined():
 )
 def test_overlapping_changes_are_not_merged(base, kept, current):
     assert merged_text(base, kept, current) is None
-
-
-@pytest.mark.parametrize(
-    ("old", "new", "diff"),
-    [
-        (b"", b"a\nb", b"+a|+b"),
-        (b"a\nb\n", b"b\na\n", b"@@ line 1|+b| a|-b"),
-        (RULES, RULES.replace(b"OUT DROP\n", b""), b"@@ line 4, in [group a]| IN REJECT|-OUT DROP"),
-        (b"dir: a\n x 1\n y 1\n", b"dir: a\n x 1\n", b"@@ line 2, in dir: a|  x 1|- y 1"),
-    ],
-)
-def test_a_diff_shows_the_order_of_lines_and_their_section(old, new, diff):
-    assert b"|".join(section_diff(old, new)) == diff

@@ -1,6 +1,7 @@
 """``pmxcfs-ctl merge``, with a directory in the place of the mount."""
 
 import os
+import re
 import shlex
 import subprocess
 import time
@@ -103,8 +104,8 @@ def test_local_changes_are_merged_after_one_confirmation(scene):
     )
     status, output = scene.merge(answer="y\n")
     assert status == 0
-    assert f"{GUEST}: new" in output
-    assert f"{old}: moved to {new}" in output
+    assert re.search("guest 105 +on one, name x +this node +create", output)
+    assert re.search("guest 101 +node one -> two +this node +move", output)
     assert output.count("?") == 1
     assert output.endswith("\n2 changes merged, nothing left for you.\n")
     assert (scene.text(GUEST), scene.text(new)) == ("name: x\n", "meta: ctime=1\nname: b\na: 1")
@@ -118,7 +119,7 @@ def test_unconfirmed_merge_changes_nothing_and_is_offered_again(scene, options, 
     for _ in range(2):
         status, output = scene.merge(*options, answer=answer)
         assert status == 1
-        assert "new: new" in output
+        assert re.search("(?m)^new .* create$", output)
     assert not (scene.mount / "new").exists()
 
 
@@ -283,9 +284,9 @@ def test_a_dry_run_shows_every_line_that_would_change_but_no_secret(scene):
     scene.split(there, [write("datacenter.cfg", "keyboard: de\nconsole: vv\n")])
     status, output = scene.merge("--dry-run")
     assert status == 1
-    assert "      -keyboard: de\n      +keyboard: fr\n       console: vv\n" in output
-    assert "".join(f"      +{line}\n" for line in rules.splitlines()) in output
-    assert "priv/token.cfg is private, so its difference is not shown" in output
+    assert "keyboard de -> fr" in output
+    assert all(line.replace(":", "") in output for line in rules.splitlines())
+    assert re.search("priv/token.cfg:a@pve!t +value HIDDEN", output)
     assert not any(hidden in output for hidden in ("hunter2", "\x1b"))
     assert scene.follow(output, "To run this merge:") == 0
     assert scene.text("firewall/cluster.fw") == rules
@@ -390,7 +391,7 @@ def test_a_guest_is_moved_if_it_is_stopped_or_by_force(scene, state, options):
 def test_addresses_in_a_diff_do_not_become_emoji(scene):
     line = "net0: virtio=BC:24:11:AB:7F:01,ip6=fd00:100::1"
     scene.split([write(GUEST, f"{line}\n")], [write("notes", "x")])
-    assert line in scene.merge("--dry-run")[1]
+    assert line.removeprefix("net0: ") in scene.merge("--dry-run")[1]
 
 
 def test_a_harmful_result_is_explained_and_no_command_is_offered_that_causes_it(scene):
@@ -408,3 +409,23 @@ def test_many_conflicts_with_one_reason_state_it_once(scene):
     output = scene.merge("--dry-run")[1]
     assert output.count("each side has given this VMID") == 1
     assert "guest 229" in output
+
+
+@pytest.mark.parametrize(
+    ("edit", "vmid"),
+    [
+        (write("virtual-guest/used-guest-ids", "100-110\n112\n"), 111),
+        (write("datacenter.cfg", "next-id: lower=500,upper=600\n"), 500),
+    ],
+)
+def test_the_suggested_vmid_is_one_that_proxmox_would_give(scene, edit, vmid):
+    scene.split([write(GUEST, "name: ours\n")], [write(GUEST, "name: theirs\n"), edit])
+    assert f"under the free VMID {vmid}:" in scene.merge("--yes")[1]
+
+
+def test_no_copy_is_suggested_that_would_give_two_guests_one_volume(scene):
+    disk = "scsi0: local:105/vm-105-disk-0.raw\n"
+    scene.split([write(GUEST, f"{disk}name: ours\n")], [write(GUEST, f"{disk}name: theirs\n")])
+    said = scene.merge("--yes")[1]
+    assert "cp -i" not in said
+    assert "would share local:105/vm-105-disk-0.raw with guest 105" in said

@@ -66,6 +66,18 @@ def test_the_repair_of_a_damaged_storage_brings_no_old_key_back(right, typo, tok
     assert files["storage.cfg"] == (SAN if token == "old" else damaged)
 
 
+def test_a_mistyped_header_is_repaired_after_a_second_empty_line():
+    damaged = STORAGES.replace("\n\nlvmthin:", "\n\n\nlvmthin")
+    files, plan = restored({"storage.cfg": damaged}, {})
+    assert (files["storage.cfg"], plan.failures) == (STORAGES, [])
+
+
+def test_a_saved_copy_with_a_mistyped_header_is_no_success():
+    saved = {"storage.cfg": STORAGES.replace("lvmthin:", "lvmthin")}
+    _, plan = restored({}, saved, "storage.cfg", is_single_file=True)
+    assert (plan.changes, reasons(plan.failures)) == ([], {"copy_unreadable"})
+
+
 def test_a_lost_firewall_gets_its_last_revision_and_not_the_backups():
     path = "firewall/cluster.fw"
     facts = {"files": {path.encode(): past(path, FIREWALL)}}

@@ -219,7 +219,7 @@ def test_a_dry_run_changes_nothing_and_has_the_status_of_the_real_run(node):
     saves(node, b"authkey.pub", b"old", b"new")
     before = node.files()
     status, said = node.run("undo --dry-run --yes authkey.pub")
-    assert (status, "-new\n" in said, "1 change would be made" in said) == (0, True, True)
+    assert (status, "change\n" in said, "1 change would be made" in said) == (0, True, True)
     assert node.run("undo --dry-run /etc/pve")[0] == 1
     assert node.files() == before
 
