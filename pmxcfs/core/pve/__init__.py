@@ -9,6 +9,7 @@
 - ``printed_config`` completes the output of ``qm config``, and recognises masked values.
 - ``tasks`` says which tasks outdate a guest's file.
 - ``storages`` says where a storage keeps its volumes.
+- ``firewalls`` finds the names that a firewall defines and uses.
 - ``ipam`` relates SDN's subnets to their records.
 - ``needs`` says what a guest or an entry refers to, and whether a tree provides it.
 - ``references`` reads and changes the fields that name a node, a guest or a storage.

@@ -56,7 +56,6 @@ class Kind(NamedTuple):
         locks: directories in ``priv/lock``, or absolute paths for flock. ``file`` is the name that
             ``cfs_lock_file`` derives from the path, and ``*`` is the path's last ``*``.
         defines: what each section is.
-        named_by: the fields with which other files' sections depend on one of these.
         prefix: what other files put before a section's name when they refer to it.
         is_global: whether every firewall can use the aliases, IP sets and groups of this one.
         owner: what the path's last ``*`` names.
@@ -89,7 +88,6 @@ class Kind(NamedTuple):
     syntax: Syntax = Syntax.OPAQUE
     locks: str = ""
     defines: str = ""
-    named_by: str = ""
     prefix: str = ""
     is_global: bool = False
     owner: str = ""
@@ -184,7 +182,7 @@ TABLE: Final = (
     Kind("priv/notifications.cfg", "Notify", _SECRET, _SECTIONS, "file"),
     # Storage and jobs
     Kind("storage.cfg", "Storage::Plugin", _SETTING, _SECTIONS, "file", "storage",
-         named_by="storage fleecing.storage", nodes="nodes",
+         nodes="nodes",
          reverts="bwlimit content disable nodes preallocation sparse",
          secrets="username fingerprint encryption-key master-pubkey",
          independent="content nodes disable shared bwlimit format preallocation prune-backups "
@@ -221,7 +219,7 @@ TABLE: Final = (
          guests="id", reverts="*",
          independent="comment state group failback max_restart max_relocate"),
     Kind("ha/groups.cfg", "HA::Config", _SETTING, _SECTIONS, HA_LOCK, "HA group",
-         named_by="group", nodes="nodes",
+         nodes="nodes",
          independent="comment nofailback nodes+restricted"),
     Kind("ha/rules.cfg", "HA::Config", _SETTING, _SECTIONS, HA_LOCK, nodes="nodes",
          guests="resources", ha_resources="resources", reverts="*",
@@ -262,7 +260,7 @@ TABLE: Final = (
     Kind("sdn/firewall/*.fw", "Firewall::Helpers", _SETTING, Syntax.FIREWALL, "firewall-vnet-*"),
     # SDN. Its changes wait until they are applied, together with whatever else is pending.
     Kind("sdn/zones.cfg", "Network::SDN::Zones", _SETTING, _SECTIONS, _SDN, "zone",
-         named_by="zone", needs="controller controller:secondary-controllers fabric IPAM:ipam "
+         needs="controller controller:secondary-controllers fabric IPAM:ipam "
          "DNS_server:dns DNS_server:reversedns",
          mention=r"^\s+(nodes|exitnodes|exitnodes-primary)\s(.*[,; ])?NODE",
          independent="mtu nodes advertise-subnets disable-arp-nd-suppression "

@@ -2,22 +2,26 @@
 
 from collections.abc import Iterable
 
-from pmxcfs.core.pve.guest_config import BLANK, INVALID, Line, text_of
+from pmxcfs.core.pve.guest_config import BLANK, INVALID, Line, line_of, text_of
 from pmxcfs.core.pve.guests import guest_of
 
 
 def changed_keys(one: bytes, other: bytes) -> list[str]:
     """Return the keys in which the main sections of two files differ."""
-    ours, theirs = (guest_of(text).blocks[0].lines for text in (one, other))
-    if len(ours) == len(theirs):  # usually few lines differ, and the others need no comparison
-        pairs = [pair for pair in zip(ours, theirs, strict=True) if pair[0] != pair[1]]
-        ours, theirs = (tuple(pair[side] for pair in pairs) for side in (0, 1))
+    old, new = one.split(b"\n"), other.split(b"\n")
+    if len(old) == len(new) and b"[" not in one + other:  # usually few lines differ
+        pairs = [pair for pair in zip(old, new, strict=True) if pair[0] != pair[1]]
+        ours, theirs = (tuple(line_of(pair[side]) for pair in pairs) for side in (0, 1))
+    else:
+        ours, theirs = (guest_of(text).blocks[0].lines for text in (one, other))
     first, second = _values(ours), _values(theirs)
     return sorted(key for key in first.keys() | second.keys() if first.get(key) != second.get(key))
 
 
 def changed_sections(one: bytes, other: bytes) -> list[str]:
     """Return the other sections in which two files differ, such as ``[PENDING]``."""
+    if b"[" not in one + other:
+        return []
     first, second = (
         {x.name: _values(x.lines) for x in guest_of(text).blocks[1:]} for text in (one, other)
     )

@@ -20,6 +20,12 @@ _MAC: Final = re.compile(r"=((?:\w\w:){5}\w\w)")
 _HOST_PATH: Final = re.compile(r"(?:^|[\s,]|[a-z]=)/(?!dev/u?random)[a-z]")
 _FILE_ON_STORAGE: Final = re.compile(r"[\w.-]+:(?:iso|snippets)/[^,]+")
 _UID: Final = re.compile(r"[a-z2-7]{20}")
+_HAS_UID: Final = re.compile(rb"uid=(?<!uuid=)")
+_PLAIN_SETTING: Final = re.compile(
+    rb"(?:acpi|agent|balloon|cores|cpulimit|cpuunits|hostname|keyboard|memory|name|nameserver|numa"
+    rb"|onboot|ostype|protection|searchdomain|sockets|startup|swap|tablet|tags|vcpus):[^:]*"
+)
+"""A line that names no volume, identity, lock or other object."""
 _REGISTRATION: Final = ("rtime=", "uid=")
 """The members of ``meta`` that Proxmox VE adds when it gives a guest its ``uid``."""
 
@@ -219,6 +225,25 @@ def is_same_guest(one: bytes, other: bytes) -> bool | None:
     return None
 
 
+@lru_cache(maxsize=2**16)
+def differ_only_plainly(one: bytes, other: bytes) -> bool:
+    """Whether two files only differ in main settings such as ``memory``, which refer to nothing.
+
+    Most mass edits are of this kind, and this is much faster than parsing both files.
+    """
+
+    def essence(text: bytes) -> tuple[list[bytes], bytes]:
+        main, _, sections = (b"\n" + text).partition(b"\n[")
+        return [line for line in main.split(b"\n") if not _is_plain(line)], sections
+
+    return bool(one.strip() and other.strip()) and essence(one) == essence(other)
+
+
+@lru_cache(maxsize=2**16)
+def _is_plain(line: bytes) -> bool:
+    return _PLAIN_SETTING.fullmatch(line) is not None
+
+
 def _assets_in(block: Block) -> Iterator[Asset]:
     if block.is_snapshot:
         yield Asset(AssetKind.SNAPSHOT, block.name, block.value("snaptime"))
@@ -237,7 +262,7 @@ def _assets_in(block: Block) -> Iterator[Asset]:
 
 def uid_of(text: bytes) -> bytes:
     """Return the random id that newer versions of Proxmox VE give each guest; empty if none."""
-    return guest_of(text).identity.uid.encode() if b"uid=" in text else b""
+    return guest_of(text).identity.uid.encode() if _HAS_UID.search(text) else b""
 
 
 def with_uid_of(now: bytes, old: bytes) -> bytes:

@@ -11,6 +11,7 @@ from pmxcfs.core.pve.entries import entries_of, guests_of
 from pmxcfs.core.pve.files import HA_RESOURCES, SDN_FABRICS, STORAGES, TABLE, Syntax, kind_of
 from pmxcfs.core.pve.guests import guest_of
 from pmxcfs.core.pve.sections import Section, sections_of, seen_by_proxmox
+from pmxcfs.core.pve.users import Record
 from pmxcfs.core.tree.guests import parse_guest_path
 
 USERS: Final = b"user.cfg"
@@ -29,6 +30,9 @@ DEFINED_IN: Final = {
 }
 """The file whose entries define each kind of object."""
 
+STORAGE_OFFER_KEYS: Final = ("base", "content", "disable", "nodes")
+"""The keys of a storage on which ``Configuration.provides`` may depend."""
+
 _BUILT_IN: Final = frozenset({(STORAGE, b"local"), ("target", b"mail-to-root"), ("IPAM", b"pve")})
 _CONTENT_OF_DISK: Final = {b"vm": (b"images", b"vm-vol"), b"ct": (b"rootdir", b"ct-vol")}
 _CONTENT_OF_STATE: Final = (b"images", b"vm-state")
@@ -36,6 +40,12 @@ _MAPPINGS: Final = {
     "hostpci": ("PCI mapping", ("mapping",)),
     "usb": ("USB mapping", ("mapping",)),
     "virtiofs": ("directory mapping", ("", "dirid")),
+}
+_OBJECTS_OF_ACL: Final = {
+    b"/vms/": GUEST,
+    b"/pool/": POOL,
+    b"/storage/": STORAGE,
+    b"/access/groups/": "group",
 }
 _FILE_ON_STORAGE: Final = re.compile(r"([\w.-]+):(iso|snippets|import)/")
 
@@ -154,6 +164,36 @@ def needs_of_entry(path: bytes, name: bytes, text: bytes) -> set[Need]:
     if path == HA_RESOURCES:
         needs = {each._replace(types=(section.type,)) for each in needs}
     return needs | {*_needs_of_section(path, section)}
+
+
+def needs_of_record(record: Record) -> list[Need]:
+    """Return what a record of user.cfg refers to. Proxmox VE tolerates its absence."""
+    return [Need(*each) for each in _objects_of_record(record)]
+
+
+def _objects_of_record(record: Record) -> list[tuple[str, bytes]]:
+    match (record.kind, *record.fields):
+        case (b"user", name, *_):
+            return [("realm", name.rpartition(b"@")[2])]
+        case (b"token", name, *_):
+            return [("user", name.rpartition(b"!")[0])]
+        case (b"member", group, user):
+            return [("group", group), ("user", user)]
+        case (b"pool", name, _):
+            return [(POOL, name.rpartition(b"/")[0])]
+        case (b"guest", pool, guest):
+            return [(POOL, pool), (GUEST, guest)]
+        case (b"storage", pool, storage):
+            return [(POOL, pool), (STORAGE, storage)]
+        case (b"network", pool, network):  # vnet/ZONE/VNET, with an optional VLAN
+            return [(POOL, pool), *(("vnet", x) for x in network.split(b"/")[2:3])]
+        case (b"acl", _, path, holder, role):
+            kind = "group" if holder.startswith(b"@") else "token" if b"!" in holder else "user"
+            objects = [
+                (x, path[len(top) :]) for top, x in _OBJECTS_OF_ACL.items() if path.startswith(top)
+            ]
+            return [(kind, holder.removeprefix(b"@")), ("role", role), *objects]
+    return []
 
 
 def _needs_of_section(path: bytes, section: Section) -> Iterator[Need]:

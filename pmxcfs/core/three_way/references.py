@@ -18,9 +18,11 @@ count.
 """
 
 import re
+from collections import Counter
 from collections.abc import Mapping
 from typing import Final
 
+from pmxcfs.core.pve import firewalls
 from pmxcfs.core.pve.entries import entries_of
 from pmxcfs.core.pve.files import (
     PLACEMENT_OF_GUEST,
@@ -36,7 +38,6 @@ from pmxcfs.core.pve.needs import GUEST, HA_RESOURCE, needs_of_entry
 from pmxcfs.core.pve.sections import by_name
 from pmxcfs.core.pve.users import records_in
 from pmxcfs.core.three_way.files import File
-from pmxcfs.core.three_way.text import changed_lines
 
 ObjectRef = tuple[str, bytes]
 """A configuration object, identified by its kind and name, such as ``("user", b"ann@pve")``."""
@@ -63,10 +64,7 @@ _NAME_PATTERNS: Final = {
     _WORD: rb"(?<![\w./-])\w[\w.-]*(?![\w./=-])",  # neither a key, nor a part of a path
 }
 """For each kind of object, the pattern that finds the single names in a matched value."""
-_FIREWALL_DEFINES: Final = re.compile(rb"\[(?:aliases\] |ipset |group )([\w-]+)", re.IGNORECASE)
-_FIREWALL_NAMES: Final = re.compile(
-    rb"(?:\] \|?group|-source|-dest|\[ipset [^]]*\]) [+!]?(?:\w+/)?([a-z][\w-]*)", re.IGNORECASE
-)
+_FIREWALL_NAME: Final = re.compile(rb"[+!]?(?:\w+/)?([a-z][\w-]*)")
 
 
 def names_in(path: bytes, text: bytes) -> frozenset[ObjectRef]:
@@ -128,10 +126,10 @@ def names_and_claims(
     names = names_in(file.path, file.content)
     if kind_of(file.path).syntax is not Syntax.FIREWALL:
         return names, claims_in(file.path, file.content)
-    gained = [line for line in changed_lines(old, file.content) if line.startswith(b"+")]
-    used = _FIREWALL_NAMES.findall(b"\n".join(gained))
+    gained = Counter(firewalls.used_in(file.content)) - Counter(firewalls.used_in(old))
+    used = (found[1] for each in gained if (found := _FIREWALL_NAME.match(each)))
     scopes = (b"", _scope_of(file))
-    names |= {(_FIREWALL, name.lower() + scope) for name in used for scope in scopes}
+    names |= {(_FIREWALL, name + scope) for name in used for scope in scopes}
     return names, frozenset()
 
 
@@ -153,8 +151,8 @@ def held_by(file: File) -> frozenset[ObjectRef]:
         return frozenset((x.kind.decode(), x.fields[0]) for x in records if x.kind in kinds)
     if kind_of(file.path).syntax is not Syntax.FIREWALL:
         return frozenset()
-    defined = _FIREWALL_DEFINES.findall(b"\n".join(changed_lines(b"", file.content)))
-    return frozenset((_FIREWALL, name.lower() + _scope_of(file)) for name in defined)
+    defined = (name.removeprefix(b"+") for name in firewalls.defined_in(file.content))
+    return frozenset((_FIREWALL, name + _scope_of(file)) for name in defined)
 
 
 def _scope_of(firewall: File) -> bytes:

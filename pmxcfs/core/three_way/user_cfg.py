@@ -8,10 +8,9 @@ from collections.abc import Iterable, Iterator
 from itertools import zip_longest
 from typing import Final
 
-from pmxcfs.core.pve.needs import GUEST
+from pmxcfs.core.pve.needs import needs_of_record
 from pmxcfs.core.pve.users import LINE_OF_ITEM, Record, label_of, records_of_line
 from pmxcfs.core.three_way.parts import Format, Part
-from pmxcfs.core.three_way.references import ObjectRef
 from pmxcfs.core.three_way.settings import settings_to_take
 
 _BLOCKS: Final = ((b"user", b"token"), (b"group",), (b"pool",), (b"role",), (b"acl",))
@@ -26,13 +25,6 @@ _USER_FIELDS: Final = (
     b"comment",
     b"keys",
 )
-
-_OBJECTS: Final = {
-    b"/vms/": GUEST,
-    b"/pool/": "pool",
-    b"/storage/": "storage",
-    b"/access/groups/": "group",
-}
 
 
 def _split(_path: bytes, content: bytes) -> Iterator[Part]:
@@ -51,31 +43,8 @@ def _part(record: Record) -> Part:
     is_definition = kind is None and record.kind != b"acl"
     defines = (record.kind.decode(), record.fields[0]) if is_definition else None
     text = b":".join([kind or record.kind, *record.fields])
-    names = frozenset(_names(meaning))
+    names = frozenset((need.what, need.name) for need in needs_of_record(record))
     return Part(label_of(record), text, meaning, defines, names, entry=record.name)
-
-
-def _names(meaning: tuple[bytes, ...]) -> list[ObjectRef]:
-    match meaning:
-        case (b"user", name, *_):
-            return [("realm", name.rpartition(b"@")[2])]
-        case (b"token", name, *_):
-            return [("user", name.rpartition(b"!")[0])]
-        case (b"member", group, user):
-            return [("group", group), ("user", user)]
-        case (b"pool", name, _):
-            return [("pool", name.rpartition(b"/")[0])]
-        case (b"guest", pool, guest):
-            return [("pool", pool), (GUEST, guest)]
-        case (b"storage", pool, storage):
-            return [("pool", pool), ("storage", storage)]
-        case (b"network", pool, network):  # vnet/ZONE/VNET, with an optional VLAN
-            return [("pool", pool), *(("vnet", x) for x in network.split(b"/")[2:3])]
-        case (b"acl", _, path, holder, role):
-            kind = "group" if holder.startswith(b"@") else "token" if b"!" in holder else "user"
-            objects = [(x, path[len(top) :]) for top, x in _OBJECTS.items() if path.startswith(top)]
-            return [(kind, holder.removeprefix(b"@")), ("role", role), *objects]
-    return []
 
 
 def _join(parts: Iterable[Part]) -> bytes:

@@ -8,7 +8,14 @@ from typing import Final
 
 from pmxcfs.core.pve import storages
 from pmxcfs.core.pve.files import STORAGES
-from pmxcfs.core.pve.guests import Asset, AssetKind, guest_of, is_same_guest, size_bytes
+from pmxcfs.core.pve.guests import (
+    Asset,
+    AssetKind,
+    differ_only_plainly,
+    guest_of,
+    is_same_guest,
+    size_bytes,
+)
 from pmxcfs.tools.check.comparison import Comparison, Finding, storage_not_asked
 from pmxcfs.tools.check.inventory import is_on_undefined_storage, storage_of
 from pmxcfs.tools.planner.decisions import Decision, Kind
@@ -25,7 +32,8 @@ def check_guests(comparison: Comparison) -> Iterator[Decision]:
     """Yield the findings about each guest whose file the plan changes."""
     check = _Check(comparison)
     for vmid in comparison.guests:
-        if comparison.present.guest(vmid) != comparison.after.guest(vmid):
+        present, after = comparison.present.guest(vmid), comparison.after.guest(vmid)
+        if present != after and not differ_only_plainly(present, after):
             yield from check.duplicates(vmid)
             details = defaultdict(set)
             for kind, reason, asset in check.findings(vmid):

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Mapping
 from itertools import combinations
 from typing import Final
 
-from pmxcfs.core.pve import references, storages, users, wireguard
+from pmxcfs.core.pve import firewalls, references, storages, users, wireguard
 from pmxcfs.core.pve.entries import guests_of
 from pmxcfs.core.pve.files import (
     HA_RESOURCES,
@@ -17,11 +17,13 @@ from pmxcfs.core.pve.files import (
     WIREGUARD_KEYS,
     guest_owning,
 )
+from pmxcfs.core.pve.guests import differ_only_plainly
 from pmxcfs.core.pve.needs import (
     DEFINED_IN,
     GUEST,
     NODE,
     STORAGE,
+    STORAGE_OFFER_KEYS,
     USERS,
     Configuration,
     Need,
@@ -42,7 +44,6 @@ _REFERRING: Final = (
 )
 
 CLUSTER_FIREWALL: Final = b"firewall/cluster.fw"
-_FIREWALL_SECTION: Final = re.compile(rb"(?m)^\[(\w+)\s*([\w-]*)\].*((?:\n(?!\[).*)*)")
 
 _Deprived = defaultdict[tuple[int | EntryName, Finding], list[str]]
 """Who would lose each object that the plan changes or removes."""
@@ -51,9 +52,9 @@ _Deprived = defaultdict[tuple[int | EntryName, Finding], list[str]]
 def check_references(trees: Comparison) -> Iterator[Decision]:
     """Yield the findings about references, storages and HA rules."""
     deprived: _Deprived = defaultdict(list)
-    changes_definitions = not trees.paths.isdisjoint(DEFINED_IN.values())
+    changes_definitions = any(_changes_definitions(trees, x) for x in {*DEFINED_IN.values()})
     for vmid in sorted(trees.after.places) if changes_definitions else trees.guests:
-        if vmid in trees.after.places:
+        if vmid in trees.after.places and (changes_definitions or not _has_same_needs(trees, vmid)):
             yield from _of_guest(trees, vmid, deprived)
     loses_guests = not trees.present.places.items() <= trees.after.places.items()
     for path in _REFERRING:
@@ -73,6 +74,23 @@ def check_references(trees: Comparison) -> Iterator[Decision]:
         yield from _conflicting_rules(trees)
     if not trees.paths.isdisjoint((SDN_FABRICS, WIREGUARD_KEYS)):
         yield from _interfaces_without_key(trees)
+
+
+def _changes_definitions(trees: Comparison, path: bytes) -> bool:
+    """Whether a reference to an object in this file could resolve differently afterwards."""
+    if path != STORAGES or path not in trees.paths:
+        return path in trees.paths
+
+    def offers(tree: Configuration) -> dict[bytes, list[list[bytes]]]:
+        sections = tree.sections(STORAGES).items()
+        return {name: [each.values(key) for key in STORAGE_OFFER_KEYS] for name, each in sections}
+
+    return offers(trees.before) != offers(trees.after)
+
+
+def _has_same_needs(trees: Comparison, vmid: int) -> bool:
+    is_in_place = trees.present.places.get(vmid) == trees.after.places[vmid]
+    return is_in_place and differ_only_plainly(trees.present.guest(vmid), trees.after.guest(vmid))
 
 
 def _of_guest(trees: Comparison, vmid: int, deprived: _Deprived) -> Iterator[Decision]:
@@ -151,12 +169,12 @@ def _files_of_other_guests(trees: Comparison) -> Iterator[Decision]:
 def _deprived_firewalls(trees: Comparison) -> Iterator[Decision]:
     """Object if a firewall uses a security group, an IP set or an alias that would disappear."""
     texts = (tree.files.get(CLUSTER_FIREWALL, b"") for tree in (trees.before, trees.after))
-    old, new = ({*_firewall_objects(text)} for text in texts)
+    old, new = ({*firewalls.defined_in(text)} for text in texts)
     dependants = [
         printable(path)
         for path, text in sorted(trees.after.files.items())
         if path.endswith(b".fw") and path != CLUSTER_FIREWALL
-        if not (old - new).isdisjoint(_firewall_references(text))
+        if not (old - new).isdisjoint(firewalls.used_in(text))
     ]
     if dependants:
         yield Kind.WARNING.of(CLUSTER_FIREWALL, Finding.STILL_NEEDED, dependants)
@@ -164,28 +182,10 @@ def _deprived_firewalls(trees: Comparison) -> Iterator[Decision]:
 
 def unresolved_in_firewalls(files: Mapping[bytes, bytes]) -> Iterator[tuple[bytes, bytes]]:
     """Yield each firewall with the names in its rules that neither it nor the cluster's defines."""
-    shared = {*_firewall_objects(files.get(CLUSTER_FIREWALL, b""))}
+    shared = {*firewalls.defined_in(files.get(CLUSTER_FIREWALL, b""))}
     for path in sorted(path for path in files if path.endswith(b".fw")):
-        names = {*_firewall_references(files[path])} - shared - {*_firewall_objects(files[path])}
+        names = {*firewalls.used_in(files[path])} - shared - {*firewalls.defined_in(files[path])}
         yield from ((path, x) for x in sorted(names) if re.fullmatch(rb"\+?[a-z][\w-]*", x))
-
-
-def _firewall_objects(text: bytes) -> Iterator[bytes]:
-    """Yield the names of a firewall's groups and aliases, and of its IP sets with a ``+``."""
-    for kind, name, body in _FIREWALL_SECTION.findall(text.lower()):
-        if kind == b"aliases":
-            yield from re.findall(rb"(?m)^[ \t]*([\w-]+)", body)
-        elif name:
-            yield b"+" + name if kind == b"ipset" else name
-
-
-def _firewall_references(text: bytes) -> Iterator[bytes]:
-    for kind, _, body in _FIREWALL_SECTION.findall(re.sub(rb"#.*", b"", text.lower())):
-        if kind == b"ipset":
-            lists = re.findall(rb"[^\s!]+", body)
-        else:
-            lists = re.findall(rb"(?:\bgroup|-source|-dest)\s+(\S+)", body)
-        yield from b",".join(lists).replace(b"dc/", b"").split(b",")
 
 
 def _interfaces_without_key(trees: Comparison) -> Iterator[Decision]:

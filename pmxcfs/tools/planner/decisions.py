@@ -175,6 +175,10 @@ class Reason(Enum):
         "the last change also affected parts that this restore does not bring back, and which the "
         "history has: {subjects}"
     )
+    BACKUP_HAS_DAMAGE = (
+        "damaged, and the backup has the same version: {subjects}. pmxcfs-ctl explain describes "
+        "the damage, and pmxcfs-ctl backup --list shows older backups"
+    )
     NOTHING_TO_MIX = "--only needs a present version, and there is none of {subjects}"
     NOT_IN_BACKUP = "the backup has no version of {subjects}"
     NO_SUCH_KEY = "neither the present files nor the backup's have the key {subjects}"

@@ -96,13 +96,13 @@ def rows_of_plan(plan: Plan, source: str) -> list[Row]:
     """Return the rows of a restore or a move. ``source`` is that of most of its versions."""
     others: dict[Subject, str] = {}
     for each in plan.decisions:
-        if each.reason is Reason.FROM_HISTORY:
+        if each.reason in (Reason.FROM_HISTORY, Reason.ROLLED_FORWARD):
             others[each.subject] = "history"
         elif each.reason is Reason.CONF_RETURNS:
             others[each.subject] = "this host"
 
-    def source_of(unit: _Unit, _change: FileChange) -> tuple[str, ...]:
-        name = others.get(unit, source)
+    def source_of(unit: _Unit, change: FileChange) -> tuple[str, ...]:
+        name = others.get(unit) or others.get(change.path, source)
         return (name,) if name else ()
 
     marks: defaultdict[Subject, str] = defaultdict(str)

@@ -118,6 +118,13 @@ def pasts_in(
     return guests, files
 
 
+def last_change_of(timeline: Timeline | None, path: bytes) -> LastChange:
+    """Return the last recorded change of a file, even if that is older than the backup."""
+    if timeline is None or path not in timeline.paths:
+        return LastChange()
+    return _past(timeline, _with_last_action_as_one(timeline, timeline.paths[path]))
+
+
 def _past(timeline: Timeline, changes: Sequence[Transition], created: int = 0) -> LastChange:
     last = changes[-1]
     if last.revision.is_sync:  # it was only noticed after a gap, which may hide other changes

@@ -31,6 +31,7 @@ from pmxcfs.tools.planner.plan import (
     parents_of,
     places_of,
 )
+from pmxcfs.tools.restore.proposals.damaged_backup import damage_in_backup
 from pmxcfs.tools.restore.proposals.evidence import Observed
 from pmxcfs.tools.restore.proposals.file_units import OtherFiles
 from pmxcfs.tools.restore.proposals.guest_units import Guests
@@ -53,6 +54,7 @@ def plan_rollback(
     guests = Guests(scene)
     files = OtherFiles(scene, guests)
     plan = _settled(scene, guests, files)
+    plan.decisions += damage_in_backup(scene, plan)
 
     def plan_with(result: Snapshot, further: Selection) -> Plan:
         later = replace(scene, present=result, selection=further)

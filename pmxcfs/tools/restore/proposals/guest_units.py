@@ -14,8 +14,10 @@ from pmxcfs.core.pve.guest_keys import with_keys_of
 from pmxcfs.core.pve.guests import (
     Asset,
     AssetKind,
+    differ_only_plainly,
     guest_of,
     is_same_guest,
+    lock_of,
     with_uid_of,
     without_backup_lock,
 )
@@ -197,6 +199,8 @@ class Guests:
         text = self.past(vmid).previous
         if not text or not self.current(vmid).strip() or self._scene.selection.is_exact:
             return []
+        if differ_only_plainly(self.current(vmid), text):
+            return []
         previous, current = guest_of(text), guest_of(self.current(vmid))
         if previous.assets == current.assets or previous.lock:
             return []
@@ -248,6 +252,8 @@ class Guests:
 
     def _objections_to_backup(self, vmid: int, inventory: Inventory) -> Iterator[Decision]:
         selection = self._scene.selection
+        if self._is_plain_change(vmid):
+            return
         in_backup = guest_of(self.in_backup(vmid) or b"")
         if self.is_replaced(vmid):
             yield Kind.IMPOSSIBLE.of(vmid, Reason.ANOTHER_GUEST)
@@ -273,6 +279,15 @@ class Guests:
         snapshots = guest_of(self.in_backup(vmid) or b"").snapshots
         return unlisted_changes(self._observed.tasks.get(vmid, ()), has_snapshots=bool(snapshots))
 
+    def _is_plain_change(self, vmid: int) -> bool:
+        """Whether only settings such as the memory have changed, so no other case can apply."""
+        current = self.current(vmid)
+        versions = (self.in_backup(vmid) or b"", self.past(vmid).previous or current)
+        is_plain = all(differ_only_plainly(current, each) for each in versions)
+        is_unlocked = b"lock:" not in current
+        has_tasks = vmid in self._observed.tasks
+        return is_plain and is_unlocked and not has_tasks and not self.is_replaced(vmid)
+
     def _has_slept_since(self, vmid: int) -> bool:
         """Whether the backup has a guest's present hibernation. The next one reuses its volume."""
         is_here = node_of(self.path_of(vmid)) == self._observed.node
@@ -282,7 +297,7 @@ class Guests:
     def _risks_of_writing(self, vmid: int) -> Iterator[Decision]:
         """Yield the reasons why a guest gets no version at all: a task, or a second start."""
         current = self.current(vmid)
-        lock = guest_of(current[: current.rfind(b"\n") + 1]).lock  # a cut line names no lock
+        lock = lock_of(current[: current.rfind(b"\n") + 1])  # a cut line names no lock
         if lock:
             yield Kind.IMPOSSIBLE.of(vmid, Reason.LOCKED, [lock])
         elif self.known_node(vmid):

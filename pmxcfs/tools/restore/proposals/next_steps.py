@@ -32,7 +32,7 @@ from pmxcfs.tools.planner.plan import (
     unit_at,
     units_changed_by,
 )
-from pmxcfs.tools.restore.proposals.evidence import LastChange
+from pmxcfs.tools.restore.proposals.evidence import LastChange, last_change_of
 from pmxcfs.tools.restore.proposals.file_units import OtherFiles
 from pmxcfs.tools.restore.proposals.guest_units import Guests
 from pmxcfs.tools.restore.proposals.key_choice import Place, keys_to_take
@@ -104,10 +104,13 @@ class _Advice:
     def _ladders(self) -> dict[_Goal, Iterator[Consent]]:
         reasons: defaultdict[Subject, set[Enum]] = defaultdict(set)
         ladders: dict[_Goal, Iterator[Consent]] = {}
+        older: list[Subject] = []
         for each in self._plan.decisions:
             if each.reason is Finding.STORAGE_ELSEWHERE and each.kind is Kind.IMPOSSIBLE:
                 storages = (EntryName(STORAGES, storage_of(volume)) for volume in each.details)
                 ladders |= {_Goal(x, (x,)): iter([Consent(topic=STORAGES)]) for x in storages}
+            elif each.reason is Reason.BACKUP_HAS_DAMAGE:
+                older.append(each.subject)
             elif each.kind is Kind.IMPOSSIBLE or each.reason is Reason.MAY_BE_IN_DIRECTORY:
                 reasons[each.subject].add(each.reason)
             elif each.reason is Reason.ALSO_HAD:
@@ -130,7 +133,21 @@ class _Advice:
                 else:
                     goal, ladder = self._for_file(subject, reasons[subject])
                     ladders.setdefault(goal, ladder)
-        return ladders
+        return ladders | dict(self._undos_before_backup(older))
+
+    def _undos_before_backup(
+        self, units: Sequence[Subject]
+    ) -> Iterator[tuple[_Goal, Iterator[Consent]]]:
+        pasts = {
+            unit: last_change_of(
+                self._scene.observed.timeline,
+                self._guests.path_of(unit) if isinstance(unit, int) else unit,
+            )
+            for unit in units
+            if isinstance(unit, int | bytes)
+        }
+        for unit in sorted(pasts, key=lambda each: pasts[each].changed):
+            yield _Goal(unit, (unit,)), self._undos(pasts[unit])
 
     def _for_guest(self, vmid: int, reasons: _Reasons, keys: tuple[str, ...]) -> Iterator[Consent]:
         if Reason.LOCKED in reasons:  # its task is still changing it

@@ -28,7 +28,7 @@ from pmxcfs.core.pve.files import (
     owner_of,
 )
 from pmxcfs.core.pve.guest_keys import keys_in
-from pmxcfs.core.pve.guests import AssetKind, guest_of, without_backup_lock
+from pmxcfs.core.pve.guests import AssetKind, guest_of, lock_of, without_backup_lock
 from pmxcfs.core.pve.needs import USERS
 from pmxcfs.core.pve.sections import by_name, sections_of
 from pmxcfs.core.terminal.output import printable
@@ -177,7 +177,7 @@ class Report:
             yield from (
                 [] if is_taken else [Kind.UNCHECKED.of(vmid, Reason.LOCK_IS_REMOTE, node=node)]
             )
-        if lock := guest_of(unit.version or b"").lock:
+        if lock := lock_of(unit.version or b""):
             yield Kind.EFFECT.of(vmid, Reason.RETURNS_LOCKED, [lock])
         if guests.is_running(vmid) and unit.version != unit.substitute:
             yield Kind.EFFECT.of(vmid, Reason.IS_RUNNING)

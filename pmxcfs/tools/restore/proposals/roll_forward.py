@@ -4,6 +4,7 @@ The history is another file, and usually survives. Without its changes, a newer 
 and a revoked token would work again.
 """
 
+from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from hashlib import sha256
 from itertools import pairwise
@@ -17,7 +18,7 @@ from pmxcfs.core.pve.needs import USERS
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.planner.decisions import Decision, Kind, Reason, Subject
 from pmxcfs.tools.planner.plan import FileChange, Files, Plan, is_restorable, places_of
-from pmxcfs.tools.restore.proposals.installations import Source, ThisHost
+from pmxcfs.tools.restore.proposals.installations import Source, ThisHost, is_wiped
 from pmxcfs.tools.timeline.recorded import ABSENT, DIRECTORY, UNKNOWN, State, Timeline, Transition
 
 _Later = dict[bytes, list[Transition]]
@@ -34,7 +35,8 @@ def plan_roll_forward(
     ]
     # A daemon that finds no database starts with an empty one, and records that all is gone.
     is_new = resets and places_of(backup) and not places_of(here.snapshot.files)
-    if here.is_sound and here.snapshot.files and not is_new:
+    was_wiped = here.is_sound and not is_new and is_wiped(here.snapshot.files, backup)
+    if here.is_sound and here.snapshot.files and not (is_new or was_wiped):
         return Plan()
     if timeline is None or timeline.begins_ms > ((source.time_s or root.mtime) + 1) * 1000:
         return Plan([], [] if here.is_sound else [Kind.UNCHECKED.of(None, Reason.NO_LATER_CHANGES)])
@@ -43,6 +45,8 @@ def plan_roll_forward(
     if first is None:
         return Plan()
     end = resets[-1] if is_new else revisions[-1].number + 1
+    if was_wiped:  # neither the removals nor the keys that Proxmox VE has made since are wanted
+        end = _start_of_wipe(timeline, backup) or end
     later = {
         path: own
         for path, changes in timeline.paths.items()
@@ -60,6 +64,27 @@ def plan_roll_forward(
     decisions = [*_decisions(changes, files, source)]
     decisions += (Kind.IMPOSSIBLE.of(_subject(x), Reason.LATER_CHANGE_UNKNOWN) for x in unknown)
     return Plan(changes, decisions)
+
+
+def _start_of_wipe(timeline: Timeline, backup: Files) -> int:
+    """Return the first revision of the action that has removed most of the backup's files."""
+    removals = defaultdict(list)
+    for path in backup.keys() & timeline.paths.keys():
+        for each in timeline.paths[path]:
+            if each.after is ABSENT:
+                removals[each.action].append(each.revision.number)
+    if not removals:
+        return 0
+    action = max(removals, key=lambda each: (len(removals[each]), max(removals[each])))
+    transitions = (each for changes in timeline.paths.values() for each in changes)
+    first = min(removals[action])
+    # The same session may have made other changes just before, which are wanted.
+    writes = (
+        x.revision.number
+        for x in transitions
+        if x.after is not ABSENT and x.revision.number < first
+    )
+    return max(writes, default=0) + 1
 
 
 def _is_state_of(text: bytes | None, state: State) -> bool:

@@ -53,7 +53,7 @@ def past(path, previous, **facts):
     return LastChange(path.encode(), previous.encode(), **{"changed": 7} | facts)
 
 
-def timeline_of(observed, files):
+def timeline_of(observed, files, before_backup):
     """Return the history in which these last changes have led to the present files."""
     texts, revisions = {}, []
 
@@ -61,7 +61,7 @@ def timeline_of(observed, files):
         texts[sha256(text).digest()] = text
         return sha256(text).digest()
 
-    for last in (*observed.guests.values(), *observed.files.values()):
+    for last in (*observed.guests.values(), *observed.files.values(), *before_backup):
         after = files.get(last.path)
         for each in (last, *last.earlier) if last.previous else ():
             action, state = ("delete", None) if after is None else ("write", digest(after))
@@ -102,8 +102,9 @@ def restored(present, backup, *names, volumes=None, recorded=None, offline=(), *
     is_single_file = options.pop("is_single_file", False)
     context = Context(inventory, read=options.pop("read", None), is_single_file=is_single_file)
     context = replace(context, planned=Inventory(lister(options.pop("planned", None))))
+    before_backup = options.pop("before_backup", ())
     observed = Observed("pve", is_standalone=True, **options)
-    observed = replace(observed, timeline=timeline_of(observed, before.files))
+    observed = replace(observed, timeline=timeline_of(observed, before.files, before_backup))
     plan = plan_rollback(before, old, observed, selection, context)
     files, directories = applied(before, plan.changes)
     again = plan_rollback(snapshot(files, directories), old, observed, selection, context)

@@ -165,6 +165,16 @@ def test_the_plan_names_a_newer_revision_than_the_one_that_it_writes():
     assert advised(plan) == [f"undo --before 7 /etc/pve/{VM}"]
 
 
+@pytest.mark.parametrize("names", [(), ("100",)])
+def test_a_backup_that_was_made_after_the_accident_is_no_success(names):
+    damaged = {VM: vm(scsi0="tnak:vm-100-disk-0")}
+    facts = {"volumes": [DISK], "before_backup": [past(VM, vm())]}
+    _, plan = restored(damaged, damaged, *names, **facts)
+    assert reasons(plan.failures) == {"backup_has_damage"}
+    assert advised(plan) == [f"undo --before 7 /etc/pve/{VM}"]
+    assert bool(restored(damaged, damaged, *names, volumes=[DISK])[1].failures) == bool(names)
+
+
 IPAM = "sdn/pve-ipam-state.json"
 SUBNET = "subnet: z-10.{0}.0.0-24\n\tvnet v\n\tgateway 10.{0}.0.1\n\n".format
 
