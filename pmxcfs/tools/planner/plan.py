@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from pmxcfs.core.corosync_conf.parser import settings_of
 from pmxcfs.core.pve.entries import entries_of, has_entries, meaning_of, outside_entries
-from pmxcfs.core.pve.files import Role, kind_of
+from pmxcfs.core.pve.files import Role, Syntax, kind_of
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.core.tree.paths import CLUSTER_ID, COROSYNC_CONF, MERGED_TREES, is_temporary_file
 from pmxcfs.core.tree.tree import Tree
@@ -172,7 +172,8 @@ def units_changed_by(change: FileChange) -> dict[int | bytes | EntryName, FileCh
     A file with entries is a unit itself only if it differs outside its entries, or nowhere else.
     """
     path = change.path
-    if change.source or not has_entries(path) or DIRECTORY in (change.before, change.after):
+    has_names = has_entries(path) and kind_of(path).syntax is not Syntax.CRON
+    if change.source or not has_names or DIRECTORY in (change.before, change.after):
         return {unit_at(path): change}
     old, new = (entries_of(path, text) for text in change.texts)
     units: dict[int | bytes | EntryName, FileChange] = {

@@ -11,6 +11,7 @@ from enum import Enum
 from itertools import groupby
 from typing import Final
 
+from pmxcfs.core.pve.files import Syntax, kind_of
 from pmxcfs.core.terminal.output import guest_counts, join_words, printable
 from pmxcfs.tools.diff import difference, shown_names, unified
 from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind, Reason, Subject
@@ -67,9 +68,15 @@ def sentence_of(decision: Decision) -> str:
     return _sentence([decision])
 
 
+def _visible(subject: Subject) -> Subject:
+    """A job of vzdump.cron has its line as its name, and that can contain a secret."""
+    is_job = isinstance(subject, EntryName) and kind_of(subject.path).syntax is Syntax.CRON
+    return subject.path if isinstance(subject, EntryName) and is_job else subject
+
+
 def subject_as_json(subject: Subject) -> dict[str, object]:
     """Return a subject as a JSON object."""
-    match subject:
+    match _visible(subject):
         case int(vmid):
             return {"guest": vmid}
         case bytes(path):
@@ -146,26 +153,28 @@ def next_commands(steps: Sequence[NextStep], backup: str) -> list[str]:
 def argument_of(subject: int | bytes | EntryName) -> str:
     """Return a unit as the operator would type it."""
     if isinstance(subject, EntryName):
-        return printable(b":".join(subject))
+        return printable(b":".join(subject) if _visible(subject) == subject else subject.path)
     return str(subject) if isinstance(subject, int) else printable(subject)
 
 
 def name_of(subject: Subject) -> str:
     """Return a subject as it appears in a sentence."""
-    match subject:
+    match _visible(subject):
         case int(vmid):
             return f"guest {vmid}"
         case bytes(path):
             return printable(path)
         case EntryName(path, name):
             return f"{printable(name)} in {printable(path)}"
+        case str(name):
+            return name
         case _:
-            return subject or ""
+            return ""
 
 
 def names_of(subjects: Iterable[Subject]) -> str:
     """List subjects, as in "guests 100-104 and 200"."""
-    distinct = [*dict.fromkeys(subjects)]
+    distinct = [*dict.fromkeys(map(_visible, subjects))]
     vmids = [each for each in distinct if isinstance(each, int)]
     entries: defaultdict[bytes, list[str]] = defaultdict(list)
     for each in distinct:

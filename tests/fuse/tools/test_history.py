@@ -86,7 +86,7 @@ def test_the_revisions_of_a_file_are_listed_shown_compared_and_undone(ctl):
     assert ctl.run("show", "storage.cfg", str(first["revision"])).stdout == "dir: one\n"
     assert "-dir: one\n+dir: two\n" in ctl.run("diff", str(place)).stdout
 
-    assert "-dir: two\n+dir: one\n" in ctl.run("undo", "--yes", str(place)).stdout
+    assert "storage.cfg:one " in ctl.run("undo", "--yes", str(place)).stdout
     assert place.read_text() == "dir: one\n"
     assert "was itself an undo" in ctl.run("undo", "--yes", "storage.cfg", status=1).stderr
     assert place.read_text() == "dir: one\n"

@@ -226,7 +226,7 @@ def test_what_proxmox_reads_is_healthy(text):
 
 def test_each_version_of_a_guest_is_parsed_once(monkeypatch):
     paths = {vmid: f"nodes/pve/qemu-server/{vmid}.conf" for vmid in range(101, 151)}
-    present, backup = ({x: another_vm(n, memory=m) for n, x in paths.items()} for m in (77, 78))
+    present, backup = ({x: another_vm(n, vga=m) for n, x in paths.items()} for m in (77, 78))
     parsed = []
 
     def blocks_of(text):

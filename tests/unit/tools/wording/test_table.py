@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from pmxcfs.tools.planner.decisions import Kind, Reason
+from pmxcfs.tools.planner.decisions import EntryName, Kind, Reason
 from pmxcfs.tools.planner.plan import FileChange, Plan
 from pmxcfs.tools.wording import table
 
@@ -72,3 +72,11 @@ def test_long_values_are_wrapped_and_secrets_are_hidden(count):
     assert "hunter" not in text
     assert "cipassword" in text
     assert tags.decode() in re.sub(r"\s|backup|change", "", text)
+
+
+def test_a_job_of_vzdump_cron_is_not_named_by_its_line():
+    job = b"0 1 * * * root vzdump 100 && curl hc.example/hunter2\n"
+    decision = Kind.IMPOSSIBLE.of(EntryName(b"vzdump.cron", job.strip()), Reason.MAY_BE_DELETED)
+    for plan in (Plan([FileChange(b"vzdump.cron", b"", job)]), Plan([], [decision])):
+        text = " ".join(shown(plan))
+        assert ("vzdump.cron" in text, "hunter2" in text) == (True, False)
