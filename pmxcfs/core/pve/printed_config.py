@@ -11,6 +11,7 @@ from pmxcfs.core.pve.guests import guest_of, is_same_guest
 
 MASK: Final = re.compile(
     rb"(?m)^(?!#)[^\n]*?[:= \t](?:\*{10}|<hidden>|<redacted>|HIDDEN(?:-NEW)?)(?:[,:]|[ \t\r]*$)"
+    rb"|(?://|[?%])HIDDEN(?:-NEW)?(?![\w-])|#[ \t]?HIDDEN(?:-NEW)?\r?$"  # in a URL, or as a note
 )
 """A value that Proxmox VE, ``pvereport`` or one of our diffs has masked."""
 
