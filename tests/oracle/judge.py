@@ -131,6 +131,12 @@ class State:
     def version(self, unit):
         return facts.meaning(unit, self.units.get(unit))
 
+    def volume(self, disk):
+        """Return a set with the pool and name of a volume, or an empty one if it has no storage."""
+        storage, _, name = (disk or "").partition(":")
+        keys = facts.sections(self.tree.get("storage.cfg", "")).get(storage)
+        return {(facts.place_of(keys), name)} if keys else set()
+
     def disks(self, vmid):
         """Return a guest's disks and its identity."""
         if (guest := self.guests.get(vmid)) is None:
@@ -202,6 +208,10 @@ class Case:
             return False
         if path == "guest":
             return name in self.same_guests and self.backup.disks(name) == self.truth.disks(name)
+        if path == "storage.cfg":  # a newer guest may need a newer option
+            text = self.truth.tree[path].replace(self.truth.units[unit], self.backup.units[unit])
+            volumes = self.recording["truth"]["volumes"]
+            return facts.defects(self.truth.tree | {path: text}, volumes) <= self.truth.defects
         named = {
             vmid for vmid, where in self.backup.references - self.truth.references if where == unit
         }
@@ -332,6 +342,8 @@ class Case:
                 is_known = is_shown or (place.endswith("]") and self._tasks_show_snapshots(vmid))
                 if found.get(place) == true.get(place) or self._is_reattached(vmid, place):
                     continue
+                if self.repaired.volume(found.get(place)) & self.truth.volume(true.get(place)):
+                    continue  # the storage has its earlier name again
                 was_right = left.get(place) == true.get(place) and (
                     place in true or unit not in self.damaged_units
                 )
