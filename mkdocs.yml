@@ -54,6 +54,7 @@ nav:
   - The lab:
       - lab.md
       - lab-tests.md
+      - writing-tools.md
   - Reference:
       - reference/pmxcfs.md
       - reference/pmxcfs-ctl.md

@@ -1,7 +1,6 @@
 #!/bin/sh
 # The traffic of a run: lease an address for a new guest, and note what the agent has promised.
 set -e
-cd "$(dirname "$0")"
 name=$(hostname)-$(date +%s%N)
 address=$(./agent.py lease "$name")
 echo "$address $name" >>/run/promised-leases

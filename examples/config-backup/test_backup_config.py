@@ -34,7 +34,6 @@ def test_a_node_without_quorum_keeps_the_last_good_backup(pmxcfs_cluster, pmxcfs
     good = archive.read_bytes()
 
     with pmxcfs_cluster.fault("isolate", node=3):
-        pmxcfs_cluster.wait_for_quorum_loss("node3")
         refused = back_up(pmxcfs_nodes["node3"], archive)
 
     assert refused.rc == 75
@@ -44,7 +43,6 @@ def test_a_node_without_quorum_keeps_the_last_good_backup(pmxcfs_cluster, pmxcfs
 
 def test_backup_after_rejoin_includes_missed_changes(pmxcfs_cluster, pmxcfs_nodes, archive):
     with pmxcfs_cluster.fault("kill", node=3):
-        pmxcfs_cluster.wait("1,2")
         set_keyboard(pmxcfs_nodes["node1"], "fr")
         assert "not running" in back_up(pmxcfs_nodes["node3"], archive).stderr
 

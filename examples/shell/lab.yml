@@ -1,6 +1,5 @@
 # yaml-language-server: $schema=../../lab/lab-file.schema.json
 nodes: [pve1, pve2, pve3]
-strict: true
 folders: true
 files:
   datacenter.cfg: |

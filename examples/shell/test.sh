@@ -13,7 +13,6 @@ has_keyboard() { pmxcfs-lab exec "$1" -- grep -qx "keyboard: $2" /etc/pve/datace
 
 echo '# The minority refuses the change, and gets it from the majority later'
 pmxcfs-lab fault isolate node=pve3
-pmxcfs-lab wait-for-quorum-loss pve3
 pmxcfs-lab wait-for-log pve3 'lost quorum'
 expect 3 pve3
 pmxcfs-lab wait pve1 pve2

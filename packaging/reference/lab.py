@@ -10,6 +10,7 @@ from unittest.mock import Mock
 
 import pmxcfs_lab
 from pmxcfs_lab import plugin
+from pmxcfs_lab.faults.calls import CallFault
 from pmxcfs_lab.faults.catalogue import CATALOGUE, usage
 from pmxcfs_lab.labfile.model import WORKLOADS, schema
 from pmxcfs_lab.runs import scenario
@@ -43,6 +44,8 @@ def faults_page() -> Blocks:
         "default. Several nodes are written as `1,2`, and groups as `1,2/3`. In a test, fields are "
         'keyword arguments: `fault("hang", node=2)`.'
     )
+    yield "## Faults at a call"
+    yield description(CallFault)
     for name, kind in sorted(CATALOGUE.items()):
         yield f"## Fault: {name}"
         yield description(kind)

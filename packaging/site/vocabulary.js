@@ -215,6 +215,8 @@ lab-tests.html#when-a-test-fails
   debug a failed test, collect its logs
 lab-tests.html#endpoints-and-a-token
   API URL, port 8006, web interface of the lab, test a Terraform provider or API client
+lab-tests.html#faults-at-a-call
+  inject EIO into a system call, reproduce a race condition in a test, Toxiproxy
 lab-tests.html#get-an-image
   choose or pin the version of Proxmox VE in the lab
 lab-tests.html#in-your-ci

@@ -62,8 +62,8 @@ def partition(
             raise LabError(message, "Separate the groups by spaces, as in 1,2 3.") from None
     # An active fault can split these groups further.
     sides = max(asked, opened.groups(), key=len)
-    text = view.partition_text(sides)
-    answer(as_json, {"groups": sides}, text if only is None else f"{text} Only {only} is cut.")
+    scope = "" if only is None else f" (only {only})"
+    answer(as_json, {"groups": sides}, view.partition_text(sides) + scope)
 
 
 def fault(
@@ -131,8 +131,9 @@ def faults(
         described = {"usage": catalogue.usage(each), "about": catalogue.about(each)}
         kinds.append({"name": each.name, **described, **support})
     if kind:
-        details = inspect.getdoc(catalogue.kind_named(kind)) or ""
-        lines = [str(kinds[0]["usage"]), "", details]
+        chosen = catalogue.kind_named(kind)
+        described_by = [chosen, CallFault] if issubclass(chosen, CallFault) else [chosen]
+        lines = [catalogue.usage(chosen), *(f"\n{inspect.getdoc(each)}" for each in described_by)]
         lines += [f"\nNot possible in this lab: {reason}"] if reason else []
     elif is_long:
         lines = [line for each in kinds for line in _description(each)]

@@ -71,7 +71,23 @@ class Call:
 
 @dataclass(frozen=True, slots=True)
 class CallFault(NodeFault):
-    """The base class of faults that hit the next matching call of any program on a node."""
+    """A fault at a call hits the next matching system call of any program on a node.
+
+    `path` is relative to /etc/pve, or absolute. In a pattern, `*` also matches slashes, but no
+    status file such as `.members`. Links, open files and working directories are resolved. A
+    rename matches by its source or its target. The default operation, `change`, stands for write,
+    truncate, rename, unlink, mkdir, rmdir, and an open with O_TRUNC or O_EXCL.
+
+    A fault that has hit no call is an error when it is healed, and when its test ends.
+
+    While such a fault is active, the lab traces the node's programs with ptrace. It traces neither
+    pmxcfs nor corosync. Until the fault has hit its calls, each system call takes longer. The start
+    can interrupt `epoll_wait` with EINTR, as a freeze does. No debugger can attach meanwhile.
+
+    Only 64-bit programs are seen, and no requests through io_uring or pmxcfs's IPC socket. The code
+    for arm64 has never been run. A command from `docker exec` or `nsenter` can escape during its
+    first 10 ms, unlike one from the lab. Containers need SYS_PTRACE, and Vagrant is not supported.
+    """
 
     needs_capability = Capability.CALLS
     disturbs_cluster = False
@@ -81,14 +97,14 @@ class CallFault(NodeFault):
     program: str = ""  # only calls of this program or script
     skip: Count = 0  # how many matching calls pass first
     times: Count = 1  # how many calls are hit, or 0 for all
+    share: Annotated[float, Meta(gt=0, le=1)] = 1.0  # the fraction of matching calls that count
     required: bool = True  # whether it is an error if no call was hit
 
     @classmethod
     def draw(cls, chance: Random, plan: Plan) -> Self | None:
-        node = chance.choice(plan.names)
-        operations: tuple[Effective, ...] = ("change", "write", "rename")
-        op = chance.choice(operations)
-        return cls(node, "*", op, skip=chance.randrange(3), times=3, required=False)
+        """Return a fault that hits some of a node's changes, and so each step of a save in turn."""
+        node, share = chance.choice(plan.names), chance.choice((0.2, 0.3))
+        return cls(node, "*", times=0, share=share, required=False)
 
     def touched(self, plan: Plan) -> tuple[str, ...]:
         return ()
@@ -101,7 +117,7 @@ class CallFault(NodeFault):
 
     def inject(self, lab: Cluster) -> None:
         selection = {"operation": self.op, "path": self._pattern, "program": self.program}
-        counts = {"skip": self.skip, "times": self.times}
+        counts = {"skip": self.skip, "times": self.times, "share": self.share}
         _add(lab, self.node, key=repr(self), **selection, **counts, **self._effect())
 
     def lapse(self, lab: Cluster) -> str | None:

@@ -6,6 +6,7 @@ import socket
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase
+from random import Random
 from typing import Literal
 
 from pmxcfs_lab.node.calls import LOG
@@ -42,10 +43,16 @@ class Rule:
     program: str = ""
     skip: int = 0
     times: int = 0  # 0 for no limit
+    share: float = 1.0
     error: str = "EIO"
     command: Sequence[str] = ()  # for "unlock": frees the lock
     matched: int = 0
     hits: list[dict[str, object]] = field(default_factory=list)
+
+    chance: Random = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.chance = Random(self.key)
 
     @property
     def is_spent(self) -> bool:
@@ -135,7 +142,8 @@ class Rules:
         for rule in list(self.by_key.values()):
             if rule.effect != effect or rule.is_spent or rule.key not in self.by_key:
                 continue
-            if access := next((each for each in accesses if rule.selects(each, thread)), None):
+            access = next((each for each in accesses if rule.selects(each, thread)), None)
+            if access and rule.chance.random() < rule.share:
                 rule.matched += 1
                 if rule.matched > rule.skip:
                     rule.record(access, thread)
