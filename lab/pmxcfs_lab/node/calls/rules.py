@@ -124,7 +124,7 @@ class Rules:
         yield None  # the call runs
         result = thread.result()
         for rule, _ in self._hit("unlock", thread, accesses):  # pmxcfs always refuses this call
-            os.posix_spawnp(rule.command[0], rule.command, os.environ, setsigmask=())
+            os.posix_spawnp(rule.command[0], [*rule.command], os.environ, setsigmask=())
         if result < 0 or (result == 0 and accesses[0].operation == "write"):
             return  # it had no effect, so the remaining rules wait for a call that has
         for rule, _ in self._hit("hold_after", thread, accesses):

@@ -113,7 +113,7 @@ class Thread:
         """After a call, make the thread close a descriptor. Yields to reach the next stop."""
         self.is_altered = True
         self._load()
-        saved = self._registers[:]
+        saved = type(self._registers).from_buffer_copy(self._registers)
         mask, all_signals = ctypes.c_long(), ctypes.c_long(-1)
         ptrace(Request.GETSIGMASK, self.tid, ctypes.sizeof(mask), ctypes.addressof(mask))
         ptrace(Request.SETSIGMASK, self.tid, ctypes.sizeof(mask), ctypes.addressof(all_signals))
@@ -123,7 +123,7 @@ class Thread:
         self._store()
         yield  # to its entry
         yield  # to its exit
-        self._registers[:] = saved
+        self._registers = saved
         self._store()
         ptrace(Request.SETSIGMASK, self.tid, ctypes.sizeof(mask), ctypes.addressof(mask))
         self.is_altered = False
