@@ -35,6 +35,7 @@ class UndoReason(Enum):
     CHANGES_TYPE = "a file was replaced by a directory, or a directory by a file: {subjects}"
     CREDENTIALS_IN_USE = "credentials that are in use would change in {subjects}"
     LASTING_FILE = "this would replace or remove {what}: {subjects}"
+    REMNANT = "its last revision is only the remnant of an earlier one"
     NOT_UNDERSTOOD = "an older version is not known to be safe: {subjects}"
     ACCESS_RETURNS = "access that was revoked or restricted may return: {subjects}"
     LOGIN_INCOMPLETE = "a login would return without its secrets in {path}"
@@ -56,6 +57,7 @@ class UndoReason(Enum):
     )
 
     # Dependencies between paths
+    LOGIN_STAYS_AWAY = "it has the secrets of logins that do not return to {path}"
     IS_NEW = "it is new"
     PART_OF_MOVE = "a move is only reverted as a whole, and guest {guest} cannot be moved back"
     ONLY_COPY = "it contains the only copy of the old content of {path}"
@@ -111,6 +113,7 @@ class Remedy(Enum):
     FORCE = "to undo {it} anyway"
     REMOVE = "to remove {it}"
     INCLUDE = "to include {it}"
+    RESTORE_INTACT = "to restore the last intact revision"
     RESTORE_NEAREST = "to restore the nearest known state (which may be only partly written)"
     RESTORE_ON_PRESENT_NODE = "to restore the guest's configuration on its current node"
     PRINT_FOR_FREE_VMID = "to print the old configuration, which you can save under a free VMID"

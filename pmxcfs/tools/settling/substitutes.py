@@ -3,16 +3,48 @@
 The last revision may itself be the accident, as when a file is first overwritten and then removed.
 """
 
+from collections import defaultdict
 from collections.abc import Callable, Sequence
+from functools import cache, cached_property
+from typing import Final
 
 from pmxcfs.core.pve.entries import entries_of, has_entries, unreadable_in
 from pmxcfs.core.pve.guests import Asset, AssetKind, guest_of
 from pmxcfs.core.pve.sections import is_significant
 from pmxcfs.core.tree.guests import parse_guest_path
+from pmxcfs.tools.check.inventory import Inventory
+from pmxcfs.tools.planner.plan import Files, node_of, places_of, unit_at
 from pmxcfs.tools.settling.vmids import PLACEHOLDER_LOCKS
 
 IsOrphaned = Callable[[str], bool | None]
 """Whether the storage has a volume for this guest that no other guest names; None if unknown."""
+
+EARLIER_MAX: Final = 10
+"""How many revisions before the last one are searched for an intact one."""
+
+
+class Orphans:
+    """Finds the volumes that the storages have for a guest, and that no other guest names."""
+
+    def __init__(self, present: Files, inventory: Callable[[], Inventory]) -> None:
+        self._present = present
+        self._inventory = cache(inventory)
+
+    def is_orphaned(self, path: bytes, volume: str) -> bool | None:
+        """The ``IsOrphaned`` of the guest at a path."""
+        inventory, node, vmid = self._inventory(), node_of(path), unit_at(path)
+        exists = inventory.has(node, volume)
+        if not exists:
+            return exists
+        return inventory.volume(node, volume).vmid == vmid and self._holders[volume] <= {vmid}
+
+    @cached_property
+    def _holders(self) -> defaultdict[str, set[int]]:
+        holders = defaultdict(set)
+        for vmid, path in places_of(self._present).items():
+            for volume in guest_of(self._present[path]).volumes:
+                holders[volume].add(vmid)
+        return holders
 
 
 def last_intact(

@@ -19,9 +19,9 @@ from pmxcfs.tools.planner.effects import effects_of
 from pmxcfs.tools.planner.plan import FileChange, Plan, node_of, unit_at, units_changed_by
 from pmxcfs.tools.planner.undo_reasons import Remedy, UndoReason
 from pmxcfs.tools.timeline.authors import by_author, gap_period, other_node
-from pmxcfs.tools.timeline.recorded import ABSENT, DIRECTORY, EMPTY, ToRevision
+from pmxcfs.tools.timeline.recorded import ABSENT, DIRECTORY, EMPTY, BeforeRevision, ToRevision
 from pmxcfs.tools.undo.commands import INDENT, SHOWN_MAX, Commands, offer
-from pmxcfs.tools.undo.proposals.cases import related_path
+from pmxcfs.tools.undo.proposals.cases import before_remnant, needs_no_force, related_path
 from pmxcfs.tools.undo.proposals.check_input import DUPLICATES
 from pmxcfs.tools.undo.proposals.differences import Difference, Facts, Request, find_differences
 from pmxcfs.tools.undo.proposals.plan import override_for, path_of, plan_undo, refusals_in
@@ -98,7 +98,22 @@ class PlanReport:
                 "the restored content."
             )
             latest = Request(ToRevision(between[-1]), [path])
-            offer("to restore the latest skipped revision instead", self._commands.undo(latest))
+            if self._works(latest):
+                offer("to restore the latest skipped revision instead", self._commands.undo(latest))
+
+    def _offer_intact_revision(self, difference: Difference) -> None:
+        if accident := before_remnant(difference, self._facts):
+            request = Request(BeforeRevision(accident.number), [difference.path])
+            # The remnant no longer shows the snapshots that return, so that can need --force.
+            forced = replace(request, is_forced=True)
+            if works := next(filter(self._works, (request, forced)), None):
+                _offer(Remedy.RESTORE_INTACT, self._commands.undo(works))
+
+    def _works(self, request: Request) -> bool:
+        """Whether a request changes something, leaves nothing out, and forces no real harm."""
+        plan = plan_undo(self._facts, request)
+        harm = (x.reason for x in plan.of_kind(Kind.WARNING) if not needs_no_force(x.reason))
+        return bool(plan.changes) and not plan.failures and {*harm} <= {Finding.ASSET_UNCONFIRMED}
 
     def _name(self, path: bytes) -> str:
         difference = self._differences[path]
@@ -128,6 +143,9 @@ class PlanReport:
                 Remedy.GAP_ON_THIS_NODE if self._facts.has_other_nodes else Remedy.GAP_IN_HISTORY
             )
             _advise(advice, period=gap_period(gap), node=other_node(gap))
+        if any(each.reason is UndoReason.REMNANT for each in refusals):
+            for reasons in group[:SHOWN_MAX]:
+                self._offer_intact_revision(self._differences[path_of(reasons[0])])
         if is_planned and (override := override_for(refusals, self._facts, self._request)):
             self._offer_override(override, refusals)
         elif is_planned and (len(group) == 1 or refusals[0].reason is Finding.HA_WITHOUT_GUEST):

@@ -4,16 +4,12 @@ from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field, replace
-from typing import Final
 
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.planner.plan import is_restorable
-from pmxcfs.tools.settling.substitutes import IsOrphaned, last_intact
+from pmxcfs.tools.settling.substitutes import EARLIER_MAX, IsOrphaned, last_intact
 from pmxcfs.tools.settling.vmids import last_creation
 from pmxcfs.tools.timeline.recorded import ABSENT, ActionId, Timeline, Transition
-
-EARLIER_MAX: Final = 10
-"""How many revisions before the last one are searched for an intact one."""
 
 
 @dataclass(frozen=True, slots=True)

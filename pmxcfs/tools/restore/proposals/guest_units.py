@@ -3,7 +3,6 @@
 Whether a version fits the storages and the other files is not decided here, but by the check.
 """
 
-from collections import defaultdict
 from collections.abc import Iterator
 from functools import cached_property, partial
 from typing import Final
@@ -28,6 +27,7 @@ from pmxcfs.tools.planner.decisions import Decision, Kind, Reason
 from pmxcfs.tools.planner.plan import node_of, on_node
 from pmxcfs.tools.restore.proposals.evidence import LastChange
 from pmxcfs.tools.restore.proposals.selection import Scene, Unit
+from pmxcfs.tools.settling.substitutes import Orphans
 from pmxcfs.tools.settling.vmids import PLACEHOLDER_LOCKS, Succession
 
 DESTROYING_TASKS: Final = frozenset({"qmdestroy", "vzdestroy"})
@@ -43,6 +43,7 @@ class Guests:
     def __init__(self, scene: Scene) -> None:
         self._scene = scene
         self._observed = scene.observed
+        self._orphans = Orphans(scene.present.files, lambda: scene.context.inventory)
         self._pasts: dict[int, LastChange] = {}
         present = scene.present.files
         self._jobs = references.replication_jobs(present.get(REPLICATION, b""))
@@ -109,9 +110,9 @@ class Guests:
     def past(self, vmid: int) -> LastChange:
         """Return what the history knows of a guest, up to its last intact revision."""
         if vmid not in self._pasts:
-            self._pasts[vmid] = self._recorded(vmid).without_remnants(
-                self.in_backup(vmid) or b"", partial(self._is_orphaned, vmid)
-            )
+            recorded = self._recorded(vmid)
+            is_orphaned = partial(self._orphans.is_orphaned, recorded.path)
+            self._pasts[vmid] = recorded.without_remnants(self.in_backup(vmid) or b"", is_orphaned)
         return self._pasts[vmid]
 
     def _recorded(self, vmid: int) -> LastChange:
@@ -119,22 +120,6 @@ class Guests:
 
     def _has_only_remnant(self, vmid: int) -> bool:
         return not self.current(vmid).strip() and self.past(vmid).has_remnant
-
-    def _is_orphaned(self, vmid: int, volume: str) -> bool | None:
-        inventory, node = self._scene.context.inventory, node_of(self._recorded(vmid).path)
-        exists = inventory.has(node, volume)
-        if not exists:
-            return exists
-        is_own = inventory.volume(node, volume).vmid == vmid
-        return is_own and not self._holders[volume] - {vmid}
-
-    @cached_property
-    def _holders(self) -> defaultdict[str, set[int]]:
-        holders = defaultdict(set)
-        for vmid in self._scene.places:
-            for volume in guest_of(self.current(vmid)).volumes:
-                holders[volume].add(vmid)
-        return holders
 
     def path_of(self, vmid: int) -> bytes:
         """Return the path at which a guest's file is, or to which it would return."""

@@ -9,6 +9,7 @@ Source: docs/history-rules.md, "Files that are skipped by default".
 
 from collections.abc import Iterator
 from enum import Enum
+from functools import partial
 from typing import Final
 
 from pmxcfs.core.history.db_reader import Revision
@@ -23,11 +24,12 @@ from pmxcfs.tools.planner.decisions import Decision, Kind
 from pmxcfs.tools.planner.plan import places_of
 from pmxcfs.tools.planner.replicas import replica_objection
 from pmxcfs.tools.planner.undo_reasons import UndoReason
+from pmxcfs.tools.settling.substitutes import EARLIER_MAX, last_intact
 from pmxcfs.tools.settling.understood import doubtful_keys, is_understood
-from pmxcfs.tools.timeline.recorded import ABSENT, DIRECTORY, BeforeRevision, ToRevision
+from pmxcfs.tools.timeline.recorded import ABSENT, DIRECTORY, BeforeRevision, ToRevision, Transition
 from pmxcfs.tools.undo.proposals.differences import Difference, Facts, GuestPast, Request
 
-_NEED_FORCE: Final = (UndoReason.GUEST_IN_USE, UndoReason.LOGIN_INCOMPLETE)
+_NEED_FORCE: Final = (UndoReason.GUEST_IN_USE, UndoReason.LOGIN_INCOMPLETE, UndoReason.REMNANT)
 _ONLY_SHOWN: Final = (UndoReason.SEVERAL_AUTHORS, UndoReason.UNKNOWN_AUTHOR)
 
 
@@ -69,6 +71,8 @@ def risks_of(difference: Difference, facts: Facts, request: Request) -> Iterator
         return
     if not difference.is_recorded:
         yield warn(path, UndoReason.CHANGE_NOT_RECORDED)
+    if not isinstance(request.target, ToRevision) and before_remnant(difference, facts):
+        yield warn(path, UndoReason.REMNANT)
     if difference.changes_type:
         yield warn(path, UndoReason.CHANGES_TYPE)
     if _loses_secret_or_state(difference, request):
@@ -90,6 +94,26 @@ def risks_of(difference: Difference, facts: Facts, request: Request) -> Iterator
         yield warn(path, UndoReason.RECONFIGURES_CLUSTER)
     if difference.guest and DIRECTORY not in (difference.goal.state, difference.present):
         yield from _guest_risks(difference, difference.guest, facts)
+
+
+def before_remnant(difference: Difference, facts: Facts) -> Revision | None:
+    """If a lost file would return as the remnant of an accident, return the accident."""
+    path, timeline = difference.path, facts.timeline
+    is_lost = bool(difference.last_text) and not difference.text.strip()
+    if not (is_lost and kind_of(path).module) or difference.content != difference.last_text:
+        return None
+    first = difference.goal.undone[0].revision.number
+    saves: list[Transition] = []
+    for each in reversed(timeline.paths[path]):
+        if each.revision.number >= first:
+            continue
+        if each.before is ABSENT or each.revision.is_sync or len(saves) == EARLIER_MAX:
+            break  # an earlier file at this path may have been another guest's
+        if timeline.text_of(each.before).strip():
+            saves.insert(0, each)
+    texts = [*(timeline.text_of(each.before) for each in saves), difference.last_text]
+    intact = last_intact(path, texts, partial(facts.orphans.is_orphaned, path))
+    return saves[intact].revision if intact < len(saves) else None
 
 
 def is_accepted(path: bytes, reason: Enum, request: Request) -> bool:

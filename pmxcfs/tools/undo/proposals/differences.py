@@ -21,6 +21,7 @@ from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.core.tree.paths import CLUSTER_ID, COROSYNC_CONF
 from pmxcfs.tools.check import Ask, ask_nothing
 from pmxcfs.tools.planner import plan
+from pmxcfs.tools.settling.substitutes import Orphans
 from pmxcfs.tools.settling.vmids import Succession, last_creation
 from pmxcfs.tools.timeline.recorded import (
     ABSENT,
@@ -84,6 +85,11 @@ class Facts:
         if path in self.present.files:
             return sha256(self.present.files[path]).digest()
         return DIRECTORY if not path or path in self.present.directories else ABSENT
+
+    @cached_property
+    def orphans(self) -> Orphans:
+        """The volumes that no configuration would name."""
+        return Orphans(self.present.files, lambda: self.ask(self.present.files, {}).inventory)
 
     @cached_property
     def members(self) -> set[str]:

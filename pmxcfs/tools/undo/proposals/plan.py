@@ -23,7 +23,8 @@ from pmxcfs.core.pve.entries import (
     unreadable_in,
     with_entries,
 )
-from pmxcfs.core.pve.files import kind_of
+from pmxcfs.core.pve.files import LOGIN_SECRETS, kind_of
+from pmxcfs.core.pve.needs import USERS
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.check import Finding
 from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind
@@ -136,6 +137,12 @@ def override_for(refusals: Sequence[Decision], facts: Facts, request: Request) -
         if more <= paths:
             return None
         paths |= more
+    # A login should return with its secrets, rather than by force without them.
+    incomplete = (each for each in widest.decisions if each.reason is UndoReason.LOGIN_INCOMPLETE)
+    if (secrets := _paths_involved(incomplete) - paths) and not isinstance(target, ToRevision):
+        with_secrets = Request(target, sorted(paths | secrets), is_exact=True, is_forced=True)
+        if not refusals_in(plan_undo(facts, with_secrets)):
+            paths |= secrets
     if not widest.changes:
         return None
 
@@ -255,8 +262,27 @@ def _dependent_refusals(
             yield path, refuse(path, UndoReason.ORIGIN_NOT_RESTORED, path=as_fact(origin))
         elif holds_new_file or _is_new(difference, origin, facts, request):
             yield path, _kept_as_new(difference, request)
+        elif _has_secrets_without_login(difference, differences, refusals, facts, request):
+            yield path, refuse(path, UndoReason.LOGIN_STAYS_AWAY, path=as_fact(USERS))
         elif child:
             yield path, refuse(path, UndoReason.NOT_EMPTY, path=as_fact(child))
+
+
+def _has_secrets_without_login(
+    difference: Difference,
+    differences: _Differences,
+    refusals: _Refusals,
+    facts: Facts,
+    request: Request,
+) -> bool:
+    """A password only returns with its user. A later user of that name would inherit it."""
+    path = difference.path
+    if path not in LOGIN_SECRETS or path in request.named:
+        return False
+    goes_back = USERS in differences and USERS not in refusals
+    users = differences[USERS].content if goes_back else facts.text_at(USERS)
+    present, wanted = (entries_of(path, text).keys() for text in difference.change.texts)
+    return bool(wanted - present - entries_of(USERS, users or b"").keys() - {b"root@pam"})
 
 
 def _is_new(difference: Difference, origin: bytes | None, facts: Facts, request: Request) -> bool:

@@ -395,3 +395,28 @@ def test_a_period_only_reverts_what_is_not_understood_if_that_is_named(node, pat
     node.save(path, new)
     [command] = printed_commands(refused(node, f"--since @{moment / 1000}"))
     assert (node.run(command)[0], node.files()[path]) == (0, old)
+
+
+def test_the_undo_of_a_removal_offers_the_revision_before_an_overwrite(node):
+    by_proxmox(node, WITH_DISK)
+    node.pause()
+    node.save(VM, b"onboot: 1\n")
+    node.pause()
+    node.do(Delete(VM))
+    command = printed_commands(refused(node, f"/etc/pve/{VM.decode()}"))[0]
+    assert (node.run(command)[0], node.files()[VM]) == (0, WITH_DISK)
+
+
+def test_a_password_only_returns_with_its_user(node):
+    logins = {
+        b"user.cfg": b"user:ann@pve:1:0:\nuser:root@pam:1:0:\n",
+        b"priv/shadow.cfg": b"ann:x:\n",
+    }
+    for path, text in logins.items():
+        node.save(path, text)
+    moment = node.pause()
+    node.save(b"priv/shadow.cfg", b"")
+    node.save(b"user.cfg", b"user:root@pam:1:0:\n")
+    [command] = {*printed_commands(refused(node, f"--since @{moment / 1000}"))}
+    assert ("--force" in command, node.run(command)[0]) == (False, 0)
+    assert node.files().items() >= logins.items()
