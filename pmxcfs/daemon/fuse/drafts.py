@@ -207,6 +207,8 @@ class Drafts:
         self._is_stopping = True
         for draft in list(self._drafts.values()):
             self._begin_publishing(draft)
+        for path in list(self._leftovers):
+            self._begin_deleting(path)
         for path in [*self._drafts, *self._leftovers]:
             while self._in_flight.has(path):
                 await self._in_flight.ended(path)
@@ -237,6 +239,7 @@ class Drafts:
                 self._give_up(draft, error.errno, may_be_in_tree=is_created or error.errno == EIO)
         finally:
             self._in_flight.end(path)
+        self._begin_deleting(path)
 
     def _give_up(self, draft: Draft, errno: int, *, may_be_in_tree: bool) -> None:
         path = draft.path
@@ -252,7 +255,6 @@ class Drafts:
             self._losses[path] = errno
         if may_be_in_tree:
             self._leftovers[path] = draft
-            self._begin_deleting(path)
             self._set_timer()
 
     async def delete_leftover(self, path: bytes) -> None:
@@ -263,7 +265,8 @@ class Drafts:
             await self._delete(path)
 
     def _begin_deleting(self, path: bytes) -> None:
-        if self._replica.mode is Mode.SYNCED and self._replica.refusal is None:
+        is_idle = path in self._leftovers and not self._in_flight.has(path)
+        if is_idle and self._replica.mode is Mode.SYNCED and self._replica.refusal is None:
             CoroutineRunner(self._try_to_delete(path)).run()
 
     async def _try_to_delete(self, path: bytes) -> None:
@@ -298,9 +301,8 @@ class Drafts:
             if draft.is_old:
                 self._begin_publishing(draft)
             draft.is_old = True
-        for path in list(self._leftovers):
-            is_idle = path in self._leftovers and not self._in_flight.has(path)
-            if is_idle and monotonic() >= self._retry_s:
+        if monotonic() >= self._retry_s:
+            for path in list(self._leftovers):
                 self._begin_deleting(path)
         if self._drafts or self._leftovers:
             self._set_timer()

@@ -11,7 +11,7 @@ from typing import Final
 
 from pmxcfs.core.errors import OperationError
 from pmxcfs.core.log import get_logger
-from pmxcfs.core.tree.entry import ROOT_INODE, Entry, EntryType, Inode, is_lock_path
+from pmxcfs.core.tree.entry import ROOT_INODE, Entry, EntryType, Inode, is_lock_path, split
 from pmxcfs.core.tree.paths import CLUSTER_ID
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.daemon.fuse.attributes import ROOT_ID, InodeId, Stat
@@ -259,6 +259,9 @@ class InodeTable:
     def remove_draft(self, draft: Draft, errno: int = 0) -> None:
         """Remove a draft. Its descriptors can read it. With an ``errno``, their changes fail."""
         self._end_draft(draft)
+        directory = self.tree.find(split(draft.path)[0])  # it may have been made anew
+        if directory is not None:
+            self._drop_listing_of(directory.inode)
         draft.is_orphan = draft.is_removed_here = True
         draft.errno = errno
         if errno:  # the kernel does not know that the file is gone
@@ -269,7 +272,6 @@ class InodeTable:
     def _end_draft(self, draft: Draft) -> None:
         del self.drafts[draft.path]
         draft.is_local = False
-        self.drop_listing(draft.entry)
 
     def adopt_draft(self, draft: Draft, entry: Entry) -> None:
         """Make a draft the kernel inode of the tree entry that now has its content."""
@@ -493,9 +495,12 @@ class InodeTable:
     def drop_listing(self, entry: Entry | None) -> None:
         """Drop the cached listing of the directory that contains an entry."""
         if entry is not None:
-            for directory in self._by_tree_inode.get(entry.parent, ()):
-                if isinstance(directory, Directory):
-                    directory.listing = None
+            self._drop_listing_of(entry.parent)
+
+    def _drop_listing_of(self, inode: Inode) -> None:
+        for directory in self._by_tree_inode.get(inode, ()):
+            if isinstance(directory, Directory):
+                directory.listing = None
 
     def path_of(self, entry: Entry) -> bytes:
         """Return the path of a tree entry, or only its name if its parent directory is gone."""

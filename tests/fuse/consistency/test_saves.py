@@ -362,3 +362,13 @@ async def test_a_draft_goes_with_a_directory_that_another_node_removes(node):
         await node.call(put, node.mountpoint / draft, b"next", 0, os.O_WRONLY | os.O_CREAT)
         await rename(node, draft)
     assert node.content("d/f") == b"next"
+
+
+async def test_a_removed_draft_leaves_the_listing_of_a_directory_that_was_made_anew(node):
+    await node.elsewhere(*OLD)
+    async with node.running():
+        draft = await draft_of(node)
+        node.deliver(Delete(b"d/f"), Delete(b"d"), Mkdir(b"d"))
+        assert await node.call(listed, node.mountpoint / "d") == [draft[2:]]
+        await node.call(os.unlink, node.mountpoint / draft)
+        assert await node.call(listed, node.mountpoint / "d") == []
