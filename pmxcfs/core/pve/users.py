@@ -96,7 +96,7 @@ def records_of_line(line: bytes) -> list[Record] | None:
             path = re.sub(rb"/+", b"/", path).rstrip(b"/") or b"/"
             pairs = ((x, role) for x in split_list(holders) for role in split_list(roles))
             permissions = ((propagates, path, *pair) for pair in pairs)
-            return [Record(kind, each, _line(kind, *each)) for each in permissions]
+            return [Record(kind, each, _line(kind, *each)) for each in permissions] or None
     return None
 
 

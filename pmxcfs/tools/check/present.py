@@ -171,6 +171,11 @@ class PresentTree:
         others = (*self._of_units({}), *self._of_keys())
         return [*invalid, *(x._replace(causes=tuple(map(widened, x.causes))) for x in others)]
 
+    def damage_in(self, paths: Collection[bytes]) -> list[Damage]:
+        """Return the damage of the units in some files. That is faster if they are few."""
+        others = {path: text for path, text in self.files.items() if path not in paths}
+        return [*self._invalid({path: self.files[path] for path in paths}), *self._of_units(others)]
+
     def is_repaired_by(self, damage: Damage, cause: Unit, path: bytes, text: bytes) -> bool:
         """Whether another version of a cause, which it had at this path, ends a damage."""
         files = self._with_version(cause, path, text)

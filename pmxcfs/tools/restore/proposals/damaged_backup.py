@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 
 from pmxcfs.tools.check.present import Damage, Evidence, PresentTree
-from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind, Reason
+from pmxcfs.tools.planner.decisions import Decision, Kind, Reason
 from pmxcfs.tools.planner.plan import Files, Plan, files_after, is_restorable, unit_at
 from pmxcfs.tools.restore.proposals.evidence import LastChange, last_change_of
 from pmxcfs.tools.restore.proposals.selection import Scene
@@ -12,21 +12,18 @@ from pmxcfs.tools.settling.substitutes import last_intact
 
 
 def damage_in_backup(scene: Scene, plan: Plan) -> Iterator[Decision]:
-    """Yield a failure for each such file that was named, or that its previous revision repairs.
-
-    Other damage may be old and accepted, and would make every rollback fail. ``explain`` lists it.
-    """
+    """Yield a failure for each such file, as ``explain`` would report it."""
     result = files_after(scene.present.files, plan.changes)
     if not (suspects := _suspects(scene, result)):
         return
-    read = scene.context.read
     context = replace(scene.context, members=scene.nodes, is_single_file=False)
-    if read is not None:
-        context = replace(context, read=lambda x: read({p: x[p] for p in x.keys() & suspects}))
     tree = PresentTree(result, Evidence(context))
+    reported = {each.subject for each in plan.failures}
     damaged = {
         path
-        for damage in tree.damage()
+        for damage in tree.damage_in(suspects)
+        if damage.unit not in reported
+        if all(result.get(x) == scene.backup.files.get(x) for x in map(tree.path_of, damage.causes))
         for cause in damage.causes
         if (path := tree.path_of(cause)) in suspects
         if _counts(damage, path, scene, tree)
@@ -40,26 +37,26 @@ def damage_in_backup(scene: Scene, plan: Plan) -> Iterator[Decision]:
 
 
 def _suspects(scene: Scene, result: Files) -> set[bytes]:
-    """Return the selected files that equal the backup's, and are named or have been edited."""
-    timeline = scene.observed.timeline
-    recorded = timeline.paths if timeline else {}
+    """Return the selected files that equal the backup's, before and after the plan."""
     return {
         path
         for path, text in scene.backup.files.items()
         if result.get(path) == text == scene.present.files.get(path)
-        if path in scene.selection.named
-        or any(isinstance(each.before, bytes) for each in recorded.get(path, ()))
         if scene.selection.covers(path) and is_restorable(path)
     }
 
 
 def _counts(damage: Damage, path: bytes, scene: Scene, tree: PresentTree) -> bool:
-    unit = damage.unit
-    is_own = path == (unit.path if isinstance(unit, EntryName) else tree.path_of(unit))
-    if is_own and damage.is_certain and path in scene.selection.named:
+    """A file is to blame if its previous revision repairs a damage, or else if it has it."""
+
+    def is_repaired_by_undo(cause: bytes) -> bool:
+        previous = _last_change(scene, cause).previous
+        return bool(previous) and tree.is_repaired_by(damage, unit_at(cause), cause, previous)
+
+    if is_repaired_by_undo(path):
         return True
-    previous = _last_change(scene, path).previous
-    return bool(previous) and tree.is_repaired_by(damage, unit_at(path), path, previous)
+    is_own = damage.is_certain and path == tree.path_of(damage.unit)
+    return is_own and not any(is_repaired_by_undo(tree.path_of(each)) for each in damage.causes)
 
 
 def _last_change(scene: Scene, path: bytes) -> LastChange:

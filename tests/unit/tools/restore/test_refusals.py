@@ -24,6 +24,7 @@ from tests.unit.tools.reports import member, status
 CONF = corosync_conf(["node1", "node2", "node3"])
 OWN, OTHER = "nodes/node1/lxc/100.conf", "nodes/node3/lxc/300.conf"
 FILES = {"corosync.conf": CONF, OWN: "rootfs: a:1\n", OTHER: "", "nodes/old/lxc/400.conf": ""}
+INTACT = {OWN: "rootfs: local:100/a.raw\n", OTHER: "rootfs: local:300/a.raw\n"}
 HA = {"ha": {"has_manager": True, "lock_ages_s": {"node3": 70}}}
 ALONE = {"members": [member(1)]}
 NEW = {"corosync.conf": ""}
@@ -216,7 +217,11 @@ def test_an_unsafe_command_is_refused(run, line, host, said):
         (DEAD, Host(has_routes=False), "not checked: whether node3 is off"),
         ("move-node --dead old node1", Host(), "not checked: whether old is off"),
         (RENAME, Host(), "not checked: whether old was this host"),
-        (WHOLE, Host(), "not checked: whether the backup is of this cluster"),
+        (
+            WHOLE,
+            Host(files=INTACT, backup=INTACT),
+            "not checked: whether the backup is of this cluster",
+        ),
         (NAMED, Host(HA), "not checked: whether the backup is of this cluster"),
         (LAST, Host(backup={"nodes/node1/lxc/101.conf": "rootfs: local:1"}), "disks of guest 101"),
         (LAST, Host(has_routes=False), "not checked: whether node2 is off"),

@@ -172,7 +172,13 @@ def test_a_backup_that_was_made_after_the_accident_is_no_success(names):
     _, plan = restored(damaged, damaged, *names, **facts)
     assert reasons(plan.failures) == {"backup_has_damage"}
     assert advised(plan) == [f"undo --before 7 /etc/pve/{VM}"]
-    assert bool(restored(damaged, damaged, *names, volumes=[DISK])[1].failures) == bool(names)
+    assert restored(damaged, damaged, *names, volumes=[DISK])[1].failures, "without a history"
+
+
+def test_a_newer_permission_that_is_cut_off_is_no_success():
+    present = {"user.cfg": f"{ROOT}acl:1:/vms/100:eve@p"}
+    _, plan = restored(present, {"user.cfg": ROOT}, "user.cfg")
+    assert reasons(plan.failures) == {"still_damaged"}
 
 
 IPAM = "sdn/pve-ipam-state.json"
