@@ -52,7 +52,7 @@ def test_a_busy_file_loses_its_old_revisions_and_others_keep_theirs(small):
         small.save(b"busy", b"%d" % number)
         moments.append(small.pause(1))
     assert len(small.revisions()) < 6000  # how many go depends on the batches of the writer
-    assert small.undone(b"", since=moments[0]) == {GUEST: b"text", b"busy": b"first"}
+    assert small.undone(b"", b"busy", since=moments[0]) == {GUEST: b"text", b"busy": b"first"}
     assert small.undone(b"busy", since=moments[100]) == {
         b"busy": "its state at the requested time is unknown"
     }

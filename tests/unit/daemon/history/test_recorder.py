@@ -141,7 +141,7 @@ def test_a_gap_hides_only_the_states_inside_it(node, unrecorded, monkeypatch):
     node.flush()
     after = node.pause()
 
-    assert node.undone(b"", since=before, is_exact=True) == {
+    assert node.undone(b"", b"changed", since=before, is_exact=True) == {
         **{name: b"old " + name for name in (b"changed", b"removed", b"earlier")},
         b"new": "remove",
     }
@@ -182,7 +182,7 @@ def test_the_gap_after_a_clean_stop_begins_at_the_stop(node, was_in_sync):
     node.pause()
     node.save(b"f", b"new")
     node.start()
-    status, said = node.run(f"undo --yes --since @{moment / 1000}")
+    status, said = node.run(f"undo --yes --since @{moment / 1000} f")
     assert status == (not was_in_sync), said
     if not was_in_sync:
         assert node.run(printed_commands(said)[-1])[0] == 0
@@ -228,8 +228,8 @@ def test_after_the_clock_is_set_back_older_changes_are_not_reverted(node, with_r
     node.start() if with_restart else node.flush()
     moment = node.pause(later_s)
     node.save(b"f", b"bad")
-    assert node.undone(b"", since=moment) == {b"f": b"wanted"}
-    assert node.run(f"undo --dry-run --since @{moment / 1000}")[0] == 0
+    assert node.undone(b"", b"f", since=moment) == {b"f": b"wanted"}
+    assert node.run(f"undo --dry-run --since @{moment / 1000} /etc/pve f")[0] == 0
     assert node.run("undo --yes other")[0] == 0
     assert node.files()[b"other"] == b"old"
 
@@ -275,5 +275,5 @@ def test_after_a_clock_was_behind_an_earlier_moment_is_reported_as_uncertain(nod
         node.start() if with_restart else node.flush()
     status, said = node.run(f"undo --yes --since @{moment / 1000}")
     assert (status, "clock was set back" in said) == (1, True)
-    assert node.run(f"undo --yes --before {node.revisions()[-1].number}")[0] == 0
+    assert node.run(f"undo --yes --before {node.revisions()[-1].number} f")[0] == 0
     assert node.files()[b"f"] == b"good"
