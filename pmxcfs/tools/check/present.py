@@ -76,7 +76,8 @@ class Harm(Enum):
     VOLUME_MISSING = "{subject} cannot start: its storage does not have {details}"
     REFERENCE_BROKEN = "{subject} does not work: {details}"
     HA_WITHOUT_GUEST = (
-        "{subject} has no guest, which stops Proxmox's HA manager from recovering any guest"
+        "the resource {subject} has no guest, which stops Proxmox's HA manager from recovering any "
+        "guest"
     )
     RULES_CONFLICT = "{subject} shares a guest with the rule {other}, so Proxmox VE ignores both"
     SUBNET_UNRECORDED = "{subject} has no record in {other}, so guests get no address"
@@ -180,6 +181,8 @@ class PresentTree:
         """Whether another version of a cause, which it had at this path, ends a damage."""
         files = self._with_version(cause, path, text)
         if files == self.files or not self._keeps_disks(cause, text):
+            return False
+        if isinstance(cause, int) and lock_of(text):  # it is a task's intermediate state
             return False
         if damage.harm is Harm.VOLUME_MISSING and isinstance(cause, EntryName):
             return self._is_in_earlier_place(damage, cause.name, text)
@@ -369,14 +372,16 @@ class PresentTree:
                 yield Damage.of(entry, harm, (), causes, is_certain=False, other=state)
         if not any(each.reason in _UNMET for each in findings) or not self._is_in_use(entry):
             return
+        # The name of a line of vzdump.cron is the whole line, which may have a secret.
+        unit = entry.path if kind_of(entry.path).syntax is Syntax.CRON else entry
         for need in sorted(needs_of_entry(*entry, self._tree.entries(entry.path)[entry.name])):
             if self._tree.provides(need) or not self._is_essential(entry, need):
                 continue
-            causes = (self._definition_of(need), entry)
+            causes = (self._definition_of(need), unit)
             if entry.path == HA_RESOURCES and need.what == GUEST:
                 yield Damage.of(entry, Harm.HA_WITHOUT_GUEST, (), causes)
             else:
-                yield Damage.of(entry, Harm.REFERENCE_BROKEN, [self._lack_of(need)], causes)
+                yield Damage.of(unit, Harm.REFERENCE_BROKEN, [self._lack_of(need)], causes)
 
     def _is_in_use(self, entry: EntryName) -> bool:
         if kind_of(entry.path).syntax is not Syntax.SECTIONS:

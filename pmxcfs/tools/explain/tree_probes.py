@@ -54,10 +54,11 @@ def _stale_lock(path: bytes, lock: str) -> DamagedUnit:
 def with_tree_checked(facts: Facts) -> Facts:
     """Add all damage. That needs root and the mount, but no quorum."""
     status = facts.status
-    if not (status["mounted"] and os.geteuid() == 0):
+    if not (status["mounted"] and (facts.is_writable or has_proxmox_modules())):
         return facts
-    if not (facts.is_writable or has_proxmox_modules()):
-        return facts
+    if os.geteuid() != 0:
+        unchecked = ["the files, which needs root"] if has_proxmox_modules() else []
+        return replace(facts, tree=TreeFacts(unchecked=unchecked))
     mountpoint = Path(status["mountpoint"])
     if (snapshot := unless_stalled(read_all, mountpoint)) is None:
         return replace(facts, tree=TreeFacts(has_no_answer=has_proxmox_modules()))

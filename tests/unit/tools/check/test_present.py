@@ -149,6 +149,11 @@ def test_an_emptied_file_is_the_cause_and_only_a_version_with_the_entry_repairs_
     assert repairs == [True, False, False]
 
 
+def test_a_line_of_cron_is_not_printed():
+    tree = tree_with({"vzdump.cron": "0 1 * * * root PBS_PASSWORD=x vzdump 100 --storage gone\n"})
+    assert found(tree) == {("vzdump.cron", "REFERENCE_BROKEN", "storage.cfg:gone")}
+
+
 def test_a_storage_without_an_answer_has_lost_no_volume():
     tree = tree_with({}, volumes=None)
     assert (found(tree), tree.unlisted_storages()) == (set(), {b"thin": {"a"}})
@@ -166,9 +171,16 @@ def test_a_lock_is_only_damage_without_its_task():
         ({VM: vm(100, "scsi1: thin:vm-100-disk-1\n")}, vm(100)),
         ({VM: vm(100, "scsi1: gone:vm-100-disk-1\n")}, vm(100)),
         ({VM: ""}, "onboot: 1\n"),
+        ({VM: ""}, "lock: create\n"),
         ({VM: None}, vm(100).replace("disk-0", "disk-9")),
     ],
-    ids=["drops the disk", "drops the disk of a lost storage", "is damaged too", "has no disk"],
+    ids=[
+        "drops the disk",
+        "drops the disk of a lost storage",
+        "is damaged too",
+        "is locked",
+        "has no disk",
+    ],
 )
 def test_a_version_that_only_hides_the_damage_is_no_repair(changes, earlier):
     tree = tree_with(changes)
