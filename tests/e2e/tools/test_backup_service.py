@@ -36,6 +36,7 @@ mkdir -p /etc/pve/nodes/node1/lxc; echo 'rootfs: /srv' >{GUEST}; pmxcfs-ctl back
 """
 
 
+@pytest.mark.tier("release")
 def test_damage_and_its_repair_send_one_mail_each(make_lab):
     cook = Cook(make_lab(1, local=True, options=Options(image="debian")))
     cook.shell(
