@@ -55,6 +55,7 @@ nav:
       - lab.md
       - lab-tests.md
       - writing-tools.md
+      - lab-runtimes.md
   - Reference:
       - reference/pmxcfs.md
       - reference/pmxcfs-ctl.md

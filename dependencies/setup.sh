@@ -289,7 +289,7 @@ take_lock() {
 }
 
 main() {
-    [ "$(uname -s)" = Linux ] || fail "this needs Linux: use a virtual machine or containers, see docs/lab.md, \"Where it runs\"."
+    [ "$(uname -s)" = Linux ] || fail "this needs Linux: use a virtual machine or containers, see docs/lab-runtimes.md, \"Where it runs\"."
     choose_python
     lab/fuse-device.sh 2>/dev/null || true  # for the tests and labs that follow. The setup itself needs no privilege.
     if is_done; then return 0; fi

@@ -2,7 +2,7 @@
 #
 #   docker build -f lab/Dockerfile --target lab -t pmxcfs-lab:full .
 #
-# lab    the whole lab in one container: see docs/lab.md
+# lab    the whole lab in one container: see docs/lab-runtimes.md
 # node   one node of docker-compose.yml: corosync and pmxcfs, without systemd. This is the default.
 # tests  what `make test` needs
 #

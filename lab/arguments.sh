@@ -49,7 +49,7 @@ check_value() {
     name) printf '%s\n' "$2" | LC_ALL=C grep -Eqx "$limits" ||
         note_mistake 1 "\"$2\" is not a valid name for a lab." 'Use lower-case letters, digits and dashes.' ;;
     provider) case " $limits " in *" $2 "*) ;; *)
-        note_mistake 1 "There is no provider \"$2\"." "Known: $limits. docs/lab.md explains Podman." ;; esac ;;
+        note_mistake 1 "There is no provider \"$2\"." "Known: $limits. docs/lab-runtimes.md explains Podman." ;; esac ;;
     esac
 }
 

@@ -19,7 +19,7 @@ fail() { say "$@"; exit 1; }
 
 install_tools() {
     [ "$(id -u) $(uname -sm)" = "0 Linux x86_64" ] ||
-        fail "building a box needs root on Linux for x86-64. Use \`make lab-up\`, which needs no box, or set BOX_URL: see docs/lab.md"
+        fail "building a box needs root on Linux for x86-64. Use \`make lab-up\`, which needs no box, or set BOX_URL: see docs/lab-runtimes.md"
     dependencies/apt-install.sh mmdebstrap mmdebstrap
     dependencies/apt-install.sh qemu-img qemu-utils
     dependencies/apt-install.sh syslinux syslinux syslinux-common mtools

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# make lab-image: build an image for machines, with our package. See docs/lab.md.
+# make lab-image: build an image for machines, with our package. See docs/lab-runtimes.md.
 #
 # IMAGE is its name, and RELEASE that of Debian. DEB is our package, or "none"; by default the last commit is built.
 # PACKAGES are further packages, and SOURCES further lines of sources.list, separated by semicolons.

@@ -22,7 +22,7 @@ lab() { ./pmxcfs-lab --lab "${LAB-lab}" "$@"; }
 provider() {
     parse --lab "${LAB-lab}" ${PROVIDER:+--provider "$PROVIDER"} up
     refuse_bad_arguments host
-    [ "${PROVIDER:-}" != vagrant ] || command -v vagrant >/dev/null || fail 'Vagrant is not installed: see docs/lab.md.'
+    [ "${PROVIDER:-}" != vagrant ] || command -v vagrant >/dev/null || fail 'Vagrant is not installed: see docs/lab-runtimes.md.'
 }
 
 find_place() { place=$(lab/where.sh lab) && place=${place%% *}; }

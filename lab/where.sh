@@ -114,10 +114,10 @@ remedy() {
     not-debian) echo 'Install and start Docker or Podman. In a container, use an image of Debian 12 or 13 instead.' ;;
     *)
         if is_unprivileged_container; then echo 'Start this container with `--privileged`, and run the command as root.'
-        elif is_root; then echo 'Use a kernel with namespaces, bridges and FUSE. A container also needs the options under "Privileges" in docs/lab.md.'
+        elif is_root; then echo 'Use a kernel with namespaces, bridges and FUSE. A container also needs the options under "Privileges" in docs/lab-runtimes.md.'
         elif [ "$WHAT" = tests ]; then echo 'Run `sudo make test`.'
         elif [ "$1" = no-fuse ]; then echo 'Run `sudo chmod 666 /dev/fuse`, or run the command with sudo.'
-        else echo 'Run the command with sudo, or allow user namespaces: see "Without root" in docs/lab.md.'
+        else echo 'Run the command with sudo, or allow user namespaces: see "Without root" in docs/lab-runtimes.md.'
         fi ;;
     esac
 }
@@ -159,7 +159,7 @@ if [ "$WHAT" = lab ]; then
     # The other providers need no namespaces, and their labs are later used without naming the provider.
     if [ "${PROVIDER:-namespaces}" != namespaces ]; then
         [ -n "$obstacle" ] || choose host
-        case $obstacle in no-packages | read-only) advice=$(remedy "$obstacle" lab) ;; *) advice='See "In a container" in docs/lab.md.' ;; esac
+        case $obstacle in no-packages | read-only) advice=$(remedy "$obstacle" lab) ;; *) advice='See "In a container" in docs/lab-runtimes.md.' ;; esac
         fail "The provider $PROVIDER needs the lab's programs on this host. $(reason "$obstacle")." "$advice" \
             'Without PROVIDER, or with `docker compose up` in lab/, an engine is enough.'
     fi

@@ -32,7 +32,7 @@ find_engine() {
     return 1
 }
 
-# privileges IMAGE: print the options of `run` that a lab needs. docs/lab.md explains each.
+# privileges IMAGE: print the options of `run` that a lab needs. docs/lab-runtimes.md explains each.
 privileges() {
     [ -z "${PMXCFS_LAB_PRIVILEGED:-}" ] || { echo --privileged; return; }
     echo --cap-add SYS_ADMIN --cap-add NET_ADMIN --cap-add SYS_NICE --cap-add SYS_PTRACE --device /dev/fuse \

@@ -71,7 +71,7 @@ start_container() {
 go_elsewhere() {
     if [ -n "${PMXCFS_LAB_PLACE:-}${PMXCFS_LAB_CONTAINER:-}${PMXCFS_LAB_CONTAINER_IMAGE:-}" ] ||
         ! PMXCFS_LAB_CONTAINER=no "$CHECKOUT/lab/where.sh" lab >/dev/null 2>&1; then
-        fail "The container did not start: $refusal" 'See "Privileges" in docs/lab.md.'
+        fail "The container did not start: $refusal" 'See "Privileges" in docs/lab-runtimes.md.'
     fi
     say "note: the container did not start: $refusal"
     PMXCFS_LAB_CONTAINER=no exec "$CHECKOUT/pmxcfs-lab" "$@"

@@ -13,14 +13,15 @@ from itertools import count
 from pathlib import Path
 
 from pmxcfs_lab.cluster import own_services
-from pmxcfs_lab.cluster.changes import CHANGES_MAX, Change, read_changes
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import PATIENCE
 from pmxcfs_lab.faults.applying import Active, describe
 from pmxcfs_lab.host import private
 from pmxcfs_lab.lab import Lab
+from pmxcfs_lab.node.log_stamps import split_stamp
 from pmxcfs_lab.provider import on_all
 from pmxcfs_lab.runs.collecting import save_databases, save_logs
+from pmxcfs_lab.runs.run_format import CHANGES_MAX, Change
 from pmxcfs_lab.runs.story import FAULT, VIOLATION, Moment, tell
 
 COMMANDS = {
@@ -81,6 +82,8 @@ def save_evidence(
 
 def export(lab: Lab, folder: Path, *, databases: bool = False) -> Exported:
     """Save a lab's status, its changes and events, and the logs of all nodes in a folder."""
+    from pmxcfs_lab.runs.changes import read_changes
+
     now_s = time.time()
     exits = own_services.unexpected_exits(lab.provider)
     status = "\n".join([_status(lab), *map(str, exits)])
@@ -97,10 +100,7 @@ def export(lab: Lab, folder: Path, *, databases: bool = False) -> Exported:
 
 
 def _events(lab: Lab, exits: list[own_services.UnexpectedExit]) -> list[Moment]:
-    stamped = (line.partition(" ") for line in lab.events())
-    events = [
-        Moment(datetime.fromisoformat(at).timestamp(), FAULT, what) for at, _, what in stamped
-    ]
+    events = [Moment(t, FAULT, what) for t, what in map(split_stamp, lab.events())]
     for one in exits:
         text = f"{one.name} on {one.node} exited with status {one.status}"
         events.append(Moment(one.unix_s, VIOLATION, text))

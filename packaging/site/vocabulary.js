@@ -237,7 +237,7 @@ lab.html#files-and-guests
   seed, preload or populate the lab with fake or dummy VMs, test data, fixtures
 lab.html#lab-files
   reproducible lab definition, load a copy of my real cluster's configuration or config.db into the lab
-lab.html#log-in
+lab-runtimes.html#log-in
   default root password, credentials, test an Ansible playbook or role against the lab
 lab.html#nodes
   port forwarding, reach a lab node from the host
@@ -249,8 +249,10 @@ lab.html#runs
   chaos or stress testing, random faults
 lab.html#start-it
   number of lab nodes, four or five, shell on a node, stop, tear down or clean up the lab, does it touch my host's network or real cluster, flaky tests on a slow runner, raise the timeouts
-lab.html#where-it-runs
+lab-runtimes.html#where-it-runs
   lab-up fails, the lab does not start, Ubuntu, Fedora, Arch
+lab.html#your-own-invariants
+  custom checker, assertion or property in a chaos run, find a race or lost update in my program
 lab.html#your-own-services
   run my agent or program on the lab's nodes
 licences.html

@@ -1,4 +1,4 @@
-"""The compose file, typed from docs/lab.md, with Docker and with Podman."""
+"""The compose file, typed from docs/lab-runtimes.md, with Docker and with Podman."""
 
 import os
 import shlex
@@ -30,7 +30,9 @@ def test_docker_compose_starts_a_cluster_on_the_hosts_engine(boot, release):
         f"COMPOSE_PROJECT_NAME=pmxcfs-bare-{os.getpid()}\nSUBNET=10.96.0\n"
     )
     machine.run("lab/build-image.sh")  # what the manual asks for if there is no registry
-    start, look = (for_release(line, release) for line in typed("docs/lab.md", "Docker")[0])
+    start, look = (
+        for_release(line, release) for line in typed("docs/lab-runtimes.md", "Docker")[0]
+    )
     compose = "docker-compose" if release == "bookworm" else "docker compose"
     lab = f"{CLONE}/lab"
     try:
@@ -42,7 +44,7 @@ def test_docker_compose_starts_a_cluster_on_the_hosts_engine(boot, release):
 
 
 def test_podman_runs_the_compose_file_as_root_and_rootless(machine):
-    installation, session = typed("docs/lab.md", "Podman")
+    installation, session = typed("docs/lab-runtimes.md", "Podman")
     for command in installation:
         machine.run(command)
     machine.path("/etc/containers/containers.conf").write_text(NESTED)

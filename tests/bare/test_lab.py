@@ -28,7 +28,7 @@ def test_make_lab_up_starts_a_cluster(machine):
 
 
 def test_whole_machines_boot_from_an_image_that_is_built_on_demand(machine):
-    for command in typed("docs/lab.md", "Machines")[0]:
+    for command in typed("docs/lab-runtimes.md", "Machines")[0]:
         machine.run(command)
     lab = ".venv/bin/pmxcfs-lab"
     machine.run(f"{lab} wait && {lab} ssh 3 'echo hello >/etc/pve/greeting' && {lab} wait")

@@ -41,7 +41,7 @@ def test_a_missing_privilege_is_named(image, name, missing):
 
 
 def test_the_manuals_commands_start_a_lab_a_run_and_pytest(user, image, name):
-    _, by_hand, programs = typed("docs/lab.md", "The image")
+    _, by_hand, programs = typed("docs/lab-runtimes.md", "The image")
     test = blocks("README.md", "Test your own tools on a cluster that breaks")[0]
     (user.folder / "test_readme.py").write_text(test)
     script = "\n".join([*by_hand, *programs])

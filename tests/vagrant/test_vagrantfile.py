@@ -1,4 +1,4 @@
-"""lab/Vagrantfile without the lab's commands, as docs/lab.md types it: `make vagrant-test`."""
+"""lab/Vagrantfile without the lab, as docs/lab-runtimes.md types it: `make vagrant-test`."""
 
 import os
 import subprocess

@@ -5,7 +5,6 @@ import re
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
-from datetime import datetime
 from functools import partial
 from pathlib import Path
 from signal import Signals
@@ -29,7 +28,7 @@ from pmxcfs_lab.host.record import (
 from pmxcfs_lab.host.root_disk import RootDisk
 from pmxcfs_lab.network.links import CUT, Links, SwitchControl, cuts_between, ports_named, sides
 from pmxcfs_lab.node import calls
-from pmxcfs_lab.node.log_stamps import now
+from pmxcfs_lab.node.log_stamps import now, split_stamp
 from pmxcfs_lab.node.paths import AGENT_SOCKET
 from pmxcfs_lab.node.services import States
 from pmxcfs_lab.plan import (
@@ -562,11 +561,15 @@ class Cluster:
     def events(self) -> list[str]:
         """Return the faults, partitions, starts and stops since the last reset, with times."""
         own = self.layout.events.read_text().splitlines() if self.layout.events.exists() else []
-        logs = self.layout.state.glob(f"*/agent/{calls.LOG}") if own else ()
-        hits = [line for log in logs for line in log.read_text().splitlines()]
-        return sorted(
-            [*own, *(hit for hit in hits if _time_of(hit) >= _time_of(own[0]))], key=_time_of
-        )
+        hits = [
+            hit for hit in self.call_hits() if own and split_stamp(hit)[0] >= split_stamp(own[0])[0]
+        ]
+        return sorted([*own, *hits], key=lambda line: split_stamp(line)[0])
+
+    def call_hits(self) -> list[str]:
+        """Return a line with its time for each call that a fault has hit, also before a reset."""
+        logs = self.layout.state.glob(f"*/agent/{calls.LOG}")
+        return [line for log in logs for line in log.read_text().splitlines()]
 
     def note(self, what: str) -> None:
         """Add a line to `events`."""
@@ -612,10 +615,6 @@ def command_words(argv: Sequence[Word]) -> list[str]:
     if not argv or not all(isinstance(word, str | bytes | int | os.PathLike) for word in argv):
         raise LabError(f"{argv!r} is not a command.", ONE_WORD_EACH)
     return [str(word) if isinstance(word, int) else os.fsdecode(word) for word in argv]
-
-
-def _time_of(event: str) -> datetime:
-    return datetime.fromisoformat(event.partition(" ")[0])
 
 
 def _encoded(content: bytes | str) -> bytes:

@@ -290,7 +290,8 @@ def require_ready(provider: Provider, node: str, name: str, within_s: float) -> 
             _ask(provider, node, "collect", name=name)  # this error reports the exit
             tail = _log_tail(provider, node, name)
             raise LabError(f"{who} does not run ({_word(state)}).{tail}", hint)
-        return None if state["phase"] == programs.UP else _why_not_ready(state)
+        has_run = state["is_restarting"] and not state["ready"]
+        return _why_not_ready(state) if _is_starting(state) and not has_run else None
 
     wait_while(reason, within_s * PATIENCE, f"{who} was not ready", hint, every_s=QUICK_POLL_S)
 
@@ -303,10 +304,7 @@ def wait_until_ready(provider: Provider, nodes: Sequence[str]) -> None:
     def reason() -> str | None:
         for node in nodes:
             for name, state in _programs(provider, node).items():
-                if (
-                    state["phase"] in (programs.WAITING, programs.STARTING)
-                    and not state["is_frozen"]
-                ):
+                if _is_starting(state) and not (state["is_frozen"] or state["is_restarting"]):
                     return f'"{name}" on {node}: {_why_not_ready(state)}'
         return None
 
@@ -368,9 +366,13 @@ def _log_tail(provider: Provider, node: str, name: str) -> str:
     return "\n".join([" Its log ends with:", *lines]) if lines else " It has logged nothing."
 
 
+def _is_starting(state: Mapping[str, Any]) -> bool:
+    return state["phase"] in (programs.WAITING, programs.STARTING)
+
+
 def _why_not_ready(state: Mapping[str, Any]) -> str:
     if state["phase"] != programs.STARTING:
-        return "it has not started yet"
+        return "it has exited" if state["is_restarting"] else "it has not started yet"
     if state["ready_status"] is None:
         return f"`{state['ready']}` does not end"
     said = state["ready_said"] or f"status {state['ready_status']}"
@@ -389,5 +391,5 @@ def _programs(provider: Provider, node: str) -> dict[str, dict[str, Any]]:
     return dict(_ask(provider, node, "states")["programs"])
 
 
-def _ask(provider: Provider, node: str, action: str, **arguments: object) -> Any:  # noqa: ANN401
+def _ask(provider: Provider, node: str, action: str, **arguments: Any) -> Any:  # noqa: ANN401
     return provider.ask(node, "programs", action=action, **arguments)

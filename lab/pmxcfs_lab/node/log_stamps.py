@@ -15,6 +15,12 @@ def now() -> str:
     return datetime.now().astimezone().isoformat(timespec="milliseconds")
 
 
+def split_stamp(line: str) -> tuple[float, str]:
+    """Return the Unix time of a stamped line, and the rest of it."""
+    stamp, _, text = line.partition(" ")
+    return datetime.fromisoformat(stamp).timestamp(), text
+
+
 def without_stamps(text: str) -> str:
     """Return a log as the daemon has written it."""
     return STAMP.sub("", text)

@@ -85,6 +85,7 @@ class _Program:
     is_frozen: bool = False
     mount_probe: str = HAS_BOOTED  # ends the phase `waiting`
     starts_again: bool = False  # as soon as it has stopped
+    is_restarting: bool = False  # it is `waiting` because it has exited, and has `restarts`
     token: str = ""  # the value of MARK, which is new for each start
     pid: int = 0
     exit_status: int | None = None  # of its first process
@@ -178,6 +179,7 @@ class Programs:
             name: {
                 "phase": program.phase,
                 "is_frozen": program.is_frozen,
+                "is_restarting": program.is_restarting,
                 "exit_status": program.exit_status,
                 "ready": program.definition.ready,
                 "ready_status": program.probe_status,
@@ -242,11 +244,12 @@ class Programs:
                 self._record_exit(program)
             if program.phase == STARTING:
                 self._probe(program, str(program.definition.ready))
-            elif program.phase == WAITING and is_first:
+            elif program.phase == WAITING and (is_first or program.is_restarting):
                 self._probe(
                     program, program.mount_probe if program.definition.needs_mount else "true"
                 )
-            is_first = is_first and program.phase not in (WAITING, STARTING)
+            if program.phase in (WAITING, STARTING) and not program.is_restarting:
+                is_first = False
 
     # Steps
 
@@ -255,7 +258,7 @@ class Programs:
         program.token = os.urandom(8).hex()
         program.exit_status = None
         program.is_named = program.is_frozen = program.is_killed = program.starts_again = False
-        self._say(program, f"starting {' '.join(definition.argv)}")
+        self._say(program, f"starting {definition.name}")  # its arguments may contain a secret
         program.streams = [_Stream(self._log(definition.name)) for _ in ("stdout", "stderr")]
         self._streams += program.streams
         stdout, stderr = (stream.inlet for stream in program.streams)
@@ -276,6 +279,7 @@ class Programs:
             send(members(session=program.probe_pid), signal.SIGKILL)
         program.probe_pid = 0
         program.probe_status = None
+        program.is_restarting = False
         program.phase = phase
         program.due_s = time.monotonic() + pause_s
 
@@ -345,6 +349,7 @@ class Programs:
         if program.definition.restarts:
             program.mount_probe = IS_MOUNTED
             self._enter(program, WAITING, RESTART_PAUSE_S)
+            program.is_restarting = True
             return
         self._enter(program, EXITED)
         facts = {"name": program.definition.name, "status": program.exit_status}

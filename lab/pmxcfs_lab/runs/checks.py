@@ -239,7 +239,8 @@ class Checker:
         test = check.test
         try:
             if not isinstance(test, str):
-                return _call_function(test, self._lab, node)
+                _call_function(test, self._lab, node)
+                return None
             script = ('cd "$1" && exec sh -c "$2"', "sh", check.directory, test)
             done = self._lab.exec(node, "sh", "-c", *script, timeout_s=check.within_s * PATIENCE)
         except LabTimeoutError as error:

@@ -9,12 +9,12 @@ from math import inf
 from pathlib import Path
 from typing import Any, Literal, TypeVar
 
-from pmxcfs_lab.cluster.changes import Change
 from pmxcfs_lab.faults.fault import nodes_in
 from pmxcfs_lab.runs import run_format
 from pmxcfs_lab.runs.host_stalls import Stalls
 from pmxcfs_lab.runs.run_format import (
     CallEvent,
+    Change,
     FaultEvent,
     FinalState,
     Observation,

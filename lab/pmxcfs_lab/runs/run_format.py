@@ -14,7 +14,6 @@ from typing import Annotated, Any, Literal, TypeVar
 
 import msgspec
 
-from pmxcfs_lab.cluster.changes import Change
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.host import private
 
@@ -34,6 +33,11 @@ REPORT = "report.html"
 
 VALUES_OF = "values of {node}"
 """The key in `final.json` for a node's copy of the status values that `node` has published."""
+
+CHANGES_MAX = 2000
+LAST_CHANGE = "last change of"
+HIT = "hit"
+"""The action of a record that is no change: a fault at a call has struck, as `summary` says."""
 
 Seconds = Annotated[float, msgspec.Meta(ge=0)]
 Count = Annotated[int, msgspec.Meta(ge=0)]
@@ -152,6 +156,23 @@ class FaultEvent:
     fault: dict[str, Any]  # its name and parameters; equal in the inject and the heal event
     virtual_t: float | None = None  # the scheduled time, in the switch's virtual time if any
     frame: Count | None = None  # the number of the frame at which the lab's switch triggered this
+
+
+@dataclass(frozen=True, slots=True)
+class Change:
+    """One change of an entry of /etc/pve."""
+
+    t: float  # Unix time. In a run's folder, seconds since its start, or before it
+    node: str
+    program: str  # empty if unknown
+    action: str
+    path: str
+    summary: str = ""  # what became of the content, or the new path of a rename
+
+    @property
+    def text(self) -> str:
+        """The change in words, without its time and author."""
+        return f"{self.action} {self.path}{f': {self.summary}' if self.summary else ''}"
 
 
 @dataclass(frozen=True, slots=True)

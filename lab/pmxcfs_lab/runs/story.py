@@ -1,14 +1,18 @@
 """Tells how a test or a run came to fail: the changes in /etc/pve, with the faults between them."""
 
+import re
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
-from pmxcfs_lab.cluster.changes import LAST_CHANGE, NO_HISTORY, Change, concerned
 from pmxcfs_lab.runs.run_data import HEALED, Recording
-from pmxcfs_lab.runs.run_format import Violation
+from pmxcfs_lab.runs.run_format import HIT, LAST_CHANGE, Change, Violation
 
 CHANGES_SHOWN_MAX = 30
 VIOLATION_CHARACTERS_MAX = 160
+
+NO_HISTORY = (
+    "No node keeps a history, as Python pmxcfs does, so only each file's last change is known."
+)
 
 FAULT, VIOLATION, CHANGE = "fault", "violation", "change"
 
@@ -64,6 +68,20 @@ def tell(
     return Story(sorted([*moments, *events], key=lambda each: each.t), " ".join(remarks))
 
 
+def concerned(changes: Sequence[Change], text: str) -> list[Change]:
+    """Return the changes of the files that a text names, by their path or their name."""
+    paths = {each.path for each in changes}
+    named = {path for path in paths if is_named(path, text)}
+    return [each for each in changes if each.path in named]
+
+
+def is_named(path: str, text: str) -> bool:
+    """Whether a text has a path, or the name at its end as a word that is not only a number."""
+    name = path.rpartition("/")[2]
+    word = path if name.isdigit() else name
+    return word in text and bool(re.search(rf"(?<![\w.-]){re.escape(word)}(?![\w-])", text))
+
+
 def story_of(recording: Recording, shown_max: int = CHANGES_SHOWN_MAX) -> Story | None:
     """Return what led to the first violation of a run, if its changes were recorded."""
     if not (recording.changes and recording.run.violations):
@@ -76,8 +94,10 @@ def story_of(recording: Recording, shown_max: int = CHANGES_SHOWN_MAX) -> Story 
         events.append(Moment(span.began_s, FAULT, words))
         if span.state == HEALED:
             events.append(Moment(span.ended_s, FAULT, f"healed {span.title}"))
-    earlier = [each for each in events if each.t <= first.t]
-    return tell(recording.changes, earlier, subject_of(first, recording), shown_max)
+    hits = [Moment(each.t, FAULT, each.summary) for each in recording.changes if each.action == HIT]
+    earlier = [each for each in (*events, *hits) if each.t <= first.t]
+    changes = [each for each in recording.changes if each.action != HIT]
+    return tell(changes, earlier, subject_of(first, recording), shown_max)
 
 
 def subject_of(violation: Violation, recording: Recording) -> str:

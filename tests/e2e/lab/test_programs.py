@@ -66,6 +66,7 @@ def test_an_exit_is_unexpected_until_the_test_waits_for_it(cluster):
 def test_a_program_with_restart_starts_again(cluster):
     with cluster.spawn(1, "echo", "once", restart=True) as process:
         wait_until(lambda: process.log.count("once") > 1)
+        cluster.wait()
 
 
 def test_mistakes_are_named(cluster):

@@ -5,8 +5,9 @@ from random import Random
 
 import pytest
 from pmxcfs_lab import Chaos, Check, LabError, make_plan
-from pmxcfs_lab.cluster.changes import Change, summarise
 from pmxcfs_lab.labfile.loading import LabFile
+from pmxcfs_lab.runs.changes import summarise
+from pmxcfs_lab.runs.run_format import Change
 from pmxcfs_lab.runs.story import FAULT, Moment, tell
 from pmxcfs_lab.runs.validators.traffic import failures_without_fault
 

@@ -2,18 +2,19 @@
 
 Each node records the changes that it applies, so together they also know those of a node that was
 killed or cut off. The C daemon records none: its database only tells each file's last change.
+
+Import this module when a failure needs it: its own imports would slow down every command.
 """
 
 import difflib
 import io
 import os
-import re
 import sqlite3
 import tarfile
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from pathlib import Path
 
 from pmxcfs.core.history.db_reader import READ_ERRORS, History, Revision
@@ -22,9 +23,9 @@ from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import PATIENCE
 from pmxcfs_lab.plan import Plan
 from pmxcfs_lab.provider import Provider, on_all
+from pmxcfs_lab.runs.run_format import CHANGES_MAX, LAST_CHANGE, Change
 
 COPIED_WITHIN_S = 10.0 * PATIENCE
-CHANGES_MAX = 2000
 COMPARED_BYTES_MAX = 65536
 SUMMARY_CHARACTERS_MAX = 100
 
@@ -52,28 +53,6 @@ WITH RECURSIVE entries (inode, version, writer, mtime, type, path) AS (
     FROM tree JOIN entries ON tree.parent = entries.inode
 ) SELECT mtime, writer, path FROM entries WHERE type = 8 AND mtime >= ? ORDER BY version
 """
-
-LAST_CHANGE = "last change of"
-NO_HISTORY = (
-    "No node keeps a history, as Python pmxcfs does, so only each file's last change is known."
-)
-
-
-@dataclass(frozen=True, slots=True)
-class Change:
-    """One change of an entry of /etc/pve."""
-
-    t: float  # Unix time. In a run's folder, seconds since its start, or before it
-    node: str
-    program: str  # empty if unknown
-    action: str
-    path: str
-    summary: str = ""  # what became of the content, or the new path of a rename
-
-    @property
-    def text(self) -> str:
-        """The change in words, without its time and author."""
-        return f"{self.action} {self.path}{f': {self.summary}' if self.summary else ''}"
 
 
 def read_changes(
@@ -113,22 +92,10 @@ def read_changes(
         return [_change_of(plan, one, history) for one, history in ordered]
 
 
-def concerned(changes: Sequence[Change], text: str) -> list[Change]:
-    """Return the changes of the files that a text names, by their path or their name."""
-    paths = {each.path for each in changes}
-    named = {path for path in paths if is_named(path, text)}
-    return [each for each in changes if each.path in named]
-
-
-def is_named(path: str, text: str) -> bool:
-    """Whether a text has a path, or the name at its end as a word that is not only a number."""
-    name = path.rpartition("/")[2]
-    word = path if name.isdigit() else name
-    return word in text and bool(re.search(rf"(?<![\w.-]){re.escape(word)}(?![\w-])", text))
-
-
 def _copy(provider: Provider, node: str, name: str, scratch: Path) -> Path | None:
     """Copy a node's SQLite database with its log. Return None if it has none, or is stuck."""
+    if provider.layout.is_stalled(node):
+        return None
     with suppress(LabError, tarfile.TarError):
         argv = ("sh", "-c", PACK, "sh", provider.python, FLUSH, name)
         packed = provider.exec(node, *argv, timeout_s=COPIED_WITHIN_S).stdout
