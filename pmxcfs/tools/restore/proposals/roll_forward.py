@@ -78,13 +78,16 @@ def _start_of_wipe(timeline: Timeline, backup: Files) -> int:
     action = max(removals, key=lambda each: (len(removals[each]), max(removals[each])))
     transitions = (each for changes in timeline.paths.values() for each in changes)
     first = min(removals[action])
-    # The same session may have made other changes just before, which are wanted.
-    writes = (
-        x.revision.number
-        for x in transitions
-        if x.after is not ABSENT and x.revision.number < first
-    )
-    return max(writes, default=0) + 1
+    earlier = (x for x in transitions if x.revision.number < first)
+    return max((x.revision.number for x in earlier if _is_wanted(x, timeline)), default=0) + 1
+
+
+def _is_wanted(change: Transition, timeline: Timeline) -> bool:
+    """Tell a change just before a wipe from its beginning: it writes, or ends a `qm destroy`."""
+    if change.after is not ABSENT:
+        return True
+    text = timeline.content_of(change.before) if isinstance(change.before, bytes) else None
+    return lock_of(text or b"") == "destroyed"
 
 
 def _is_state_of(text: bytes | None, state: State) -> bool:

@@ -59,6 +59,15 @@ def test_a_wipe_is_not_repeated():
     assert files == backup | {NEW: b"b"}
 
 
+def test_a_wiped_database_gets_the_changes_before_the_wipe_and_none_after_it():
+    backup = {OLD: b"a", b"storage.cfg": b"s", b"user.cfg": USER, b"pve-root-ca.pem": b"old"}
+    wanted = [(NEW, b"b"), (OLD, b"lock: destroyed\n"), (OLD, None)]
+    wipe = [(x, None) for x in (NEW, b"storage.cfg", b"user.cfg", b"pve-root-ca.pem")]
+    renewed = {b"pve-root-ca.pem": b"new"}
+    files, _ = rolled(backup, *wanted, *wipe, *renewed.items(), present=renewed)
+    assert files == {x: text for x, text in backup.items() if x != OLD} | {NEW: b"b"}
+
+
 def test_without_a_history_the_plan_says_what_may_be_lost():
     backup = {OLD: b"a"}
     here = ThisHost("a", Snapshot({}), False, b"", b"", {})
