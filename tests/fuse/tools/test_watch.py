@@ -170,6 +170,14 @@ def test_a_save_of_one_message_runs_the_command(running, watch):
     watching.wait_for("a=1", "a=2")
 
 
+def test_a_save_of_a_new_file_runs_the_command(running, watch):
+    watching = watch("dir", "--run", "sh", "-c", REPORT, "true")
+    watching.wait_for("a=1")
+    save = "set -C; printf 2 >b.tmp.$$; mv b.tmp.$$ b"
+    subprocess.run(["sh", "-ec", save], cwd=running.mountpoint / "dir", check=True)
+    watching.wait_for("a=1", "b=2")
+
+
 def test_explain_names_a_dead_bind_mount(running, tmp_path):
     def dead_mounts():
         command = [*CTL, "explain", "--json", "--run-dir", running.run_dir]

@@ -60,6 +60,8 @@ def refused(tree, operation):
         (-5000, Write(b"f", 0, bytes(1000)), False),
         (-5000, Write(b"f", 1000, b"x"), True),
         (0, Write(b"absent", 0, b"x"), False),
+        (1, Write(b"absent", 0, b"x", truncate=True, creates=True), False),
+        (0, Write(b"absent", 0, b"x", truncate=True, creates=True), True),
         (0, Write(b"f", 0, b"", truncate=True), False),
         (-5000, Write(b"absent", 0, b"x"), False),
         (-5000, Write(b"f", 10, b"", truncate=True), False),
@@ -97,6 +99,14 @@ def test_in_a_full_tree_locks_can_be_taken_and_files_replaced(
     assert all(refused(tree, operation) for operation in others)
     monkeypatch.setattr(limits, "RESERVED_ENTRIES", 0)
     assert [refused(tree, operation) for operation in (lock, draft)] == [True, True]
+
+
+def test_a_write_that_creates_its_file_counts_as_an_entry(monkeypatch):
+    monkeypatch.setattr(limits, "ENTRIES_MAX", 2)
+    driver, results = standalone(Disk()), []
+    for path in (b"a", b"b", b"a"):
+        driver.begin(Write(path, 0, b"text", truncate=True, creates=True), results.append)
+    assert results == [4, -ENOSPC, 4]
 
 
 def test_enospc_is_enforced_on_submit_but_not_on_apply(

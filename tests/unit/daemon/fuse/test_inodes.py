@@ -270,3 +270,12 @@ async def test_memory_for_the_listings_of_open_directories_is_bounded(monkeypatc
 async def test_a_truncation_is_one_change_so_that_no_refusal_can_follow_it(scene):
     await scene.setattr("f", size=1, mtime_s=9)
     assert scene.driver.sent == [Write(b"f", 1, b"", truncate=True)]
+
+
+async def test_a_standalone_kernel_caches_only_the_files_that_the_daemon_never_changes(scene):
+    await scene.make("cluster-id", b"id")
+    await scene.make("priv/lock/f", b"")
+    locks = await scene.find("priv/lock")
+    names = [(ROOT_ID, b"f"), (ROOT_ID, b"cluster-id"), (ROOT_ID, b".version"), (locks, b"f")]
+    found = [scene.fs.lookup(*name) for name in names]
+    assert [(each.name_timeout_s, each.timeout_s) for each in found] == [(1, 1), *[(0, 0)] * 3]
