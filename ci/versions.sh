@@ -9,7 +9,7 @@ cd "$(dirname "$0")/.."
 readonly ROOT=$PWD SUPPORTED='3.11 3.12 3.13 3.14' OLDEST=3.11
 # Both FUSE bindings, a cluster of three nodes, and a use of each dependency but docker.
 readonly TESTS=(
-    tests/unit/core/{test_options,merge/test_text}.py tests/unit/daemon/{rrd,admin/test_metrics_listener.py}
+    tests/unit/core/{test_options,three_way/test_text}.py tests/unit/daemon/{rrd,admin/test_metrics_listener.py}
     tests/unit/tools/{test_ctl,status/test_report}.py tests/unit/lab/{test_cli,runs/test_report}.py
     tests/golden/test_surface.py tests/fuse/system_calls/test_files.py
     tests/e2e/replication/test_cluster.py::test_{appends_are_visible_on_all_nodes,isolated_node_is_read_only_and_rejoins}

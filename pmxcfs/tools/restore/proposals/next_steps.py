@@ -71,10 +71,10 @@ def next_steps(
     scene: Scene, guests: Guests, files: OtherFiles, plan: Plan, plan_with: PlanWith
 ) -> list[NextStep]:
     """Return the commands that would do more than a plan."""
-    return _Advice(scene, guests, files, plan, plan_with).steps()
+    return _StepFinder(scene, guests, files, plan, plan_with).steps()
 
 
-class _Advice:
+class _StepFinder:
     def __init__(
         self, scene: Scene, guests: Guests, files: OtherFiles, plan: Plan, plan_with: PlanWith
     ) -> None:
