@@ -5,6 +5,7 @@
 A real daemon records the history. Each figure is the best of three runs.
 """
 
+import compileall
 import os
 import shutil
 import subprocess
@@ -16,6 +17,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from random import Random
 
+import pmxcfs
 from pmxcfs.tools.backup import host_backups, host_files
 from pmxcfs.tools.backup.settings import Settings
 
@@ -115,6 +117,7 @@ def with_backups(guests: int) -> None:
 
 def main() -> None:
     """Print a table."""
+    compileall.compile_dir(pmxcfs.__path__[0], quiet=1)  # as in an installed package
     print("| command | lines | time | CPU time |\n|---|---|---|---|")
     with_backups(500)
     with_history(100, 1000)
