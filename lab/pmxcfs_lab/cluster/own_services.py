@@ -15,7 +15,7 @@ from typing import Any
 
 import msgspec
 
-from pmxcfs_lab.errors import LabError, did_you_mean
+from pmxcfs_lab.errors import LabError, LabTimeoutError, did_you_mean
 from pmxcfs_lab.eventually import PATIENCE, QUICK_POLL_S, wait_while
 from pmxcfs_lab.node import programs
 from pmxcfs_lab.node.log_stamps import without_stamps
@@ -29,6 +29,8 @@ RUNNING = programs.UP
 LOG_TAIL_LINES = 10
 READY_WITHIN_S = 30.0
 STOPPED_WITHIN_S = programs.STOPPED_WITHIN_S + 10.0 * PATIENCE
+
+BOOTED_WITHIN_S = 15.0 * PATIENCE
 
 SURVIVES_S = 0.5
 """Stands in for a missing `ready`, so that a service which fails at once is noticed."""
@@ -136,6 +138,12 @@ def start(provider: Provider, nodes: Sequence[str]) -> None:
 
 
 def _start(provider: Provider, node: str, service: OwnService) -> None:
+    def reason() -> str | None:
+        state = _programs(provider, node).get(service.name, {})
+        return "it waits for its node" if state.get("phase") == programs.WAITING else None
+
+    with suppress(LabTimeoutError):  # after a boot, the node starts it unless pmxcfs stays down
+        wait_while(reason, BOOTED_WITHIN_S, "", every_s=QUICK_POLL_S)
     launch(provider, node, service, ["sh", "-c", service.command])
     if not service.ready:
         time.sleep(SURVIVES_S)

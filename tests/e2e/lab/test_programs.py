@@ -90,6 +90,10 @@ def test_a_service_returns_when_its_machine_has_rebooted_by_itself(pmxcfs_cluste
     lab.run(1, "systemctl", "--no-block", "reboot")
     process.wait_for_log("started")
     wait_until(lambda: lab.programs() == {"node1": ["agent", "sh"]})
+    lab.power_off(1)
+    lab.boot(1)
+    lab.wait()
+    assert lab.programs() == {"node1": ["agent", "sh"]}
     assert lab.unexpected_exits() == []
     pmxcfs_clusters.remove(lab)
 
