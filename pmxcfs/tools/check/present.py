@@ -62,6 +62,8 @@ _UNMET: Final = (
     Finding.REFERENCE_BROKEN,
     Finding.HA_WITHOUT_GUEST,
 )
+_OTHER_DISKS: Final = (Finding.IDENTITY_CHANGES, Finding.DUPLICATE_VOLUME, Finding.VOLUME_MOVES)
+"""With such a version, a guest would start on an outdated disk, or on another guest's."""
 
 
 @unique
@@ -186,6 +188,10 @@ class PresentTree:
             return False
         if damage.harm is Harm.VOLUME_MISSING and isinstance(cause, EntryName):
             return self._is_in_earlier_place(damage, cause.name, text)
+        if damage.harm in (Harm.VOLUME_MISSING, Harm.CANNOT_START) and isinstance(cause, int):
+            findings = check_result(self.files, files, replace(self._context, read=None))
+            if any(each.reason in _OTHER_DISKS for each in findings):
+                return False
         tree = PresentTree(files, self._evidence)
         paths = {tree.path_of(damage.unit)}
         if isinstance(cause, int):  # a guest that returns must have its volumes
@@ -368,8 +374,10 @@ class PresentTree:
                 yield Damage.of(entry, Harm.RULES_CONFLICT, other=other)
             elif each.reason is Finding.SUBNET_WITHOUT_RECORD:
                 state = dict(each.facts)["path"]
-                harm, causes = Harm.SUBNET_UNRECORDED, (state.encode(), entry)
-                yield Damage.of(entry, harm, (), causes, is_certain=False, other=state)
+                suspects = (state.encode(), entry)
+                yield Damage.of(
+                    entry, Harm.SUBNET_UNRECORDED, (), suspects, is_certain=False, other=state
+                )
         if not any(each.reason in _UNMET for each in findings) or not self._is_in_use(entry):
             return
         # The name of a line of vzdump.cron is the whole line, which may have a secret.

@@ -186,6 +186,7 @@ class DamagedUnit(NamedTuple):
         cause: the unit whose change has probably done it, such as a guest's storage.
         last_change: the time, the content and the author of that change; empty if unknown.
         fix: the command that repairs it; empty if none was found.
+        later_changes: how many changes since the damage that command would revert too.
     """
 
     unit: str
@@ -195,6 +196,7 @@ class DamagedUnit(NamedTuple):
     cause: str = ""
     last_change: str = ""
     fix: str = ""
+    later_changes: int = 0
 
 
 @dataclass(frozen=True, slots=True)

@@ -61,6 +61,11 @@ def _advice(group: Sequence[DamagedUnit]) -> Advice:
             "read the guest's task history"
         )
         return Advice("guest-locked", first.sentence, tuple(details), fix=first.fix)
+    if first.fix and first.later_changes:
+        details.append(
+            f"the damage is older than that change, so the command also reverts "
+            f"{plural(first.later_changes, 'later change')}: read its plan"
+        )
     if not first.fix:
         remedy = _BY_HAND.get(first.reason, "correct it with an editor")
         details.append(f"no earlier version was found that repairs it: {remedy}")

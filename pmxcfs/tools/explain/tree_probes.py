@@ -6,7 +6,7 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from pmxcfs.core.pve.files import STORAGES
 from pmxcfs.core.terminal.output import printable
@@ -87,6 +87,11 @@ def with_tree_checked(facts: Facts) -> Facts:
     return replace(facts, tree=found)
 
 
+class _Repair(NamedTuple):
+    command: str = ""
+    later_changes: int = 0
+
+
 class _Search:
     """Finds the last change and the repair for each damage, in the history and the backups."""
 
@@ -94,7 +99,7 @@ class _Search:
         self._check = check
         self._versions: Mapping[Unit, Sequence[PastVersion]] = {}
         self._changes: dict[Unit, str] = {}
-        self._repairs: dict[tuple[object, ...], str] = {}
+        self._repairs: dict[tuple[object, ...], _Repair] = {}
         database = facts.status["database"]
         if check.damage and database["answers"]:
             self._look_up(Path(database["path"]).parent, Path(facts.status["mountpoint"]))
@@ -124,42 +129,39 @@ class _Search:
     def damaged_units(self) -> Iterator[DamagedUnit]:
         """Yield the damage that is certain, or that an earlier version repairs."""
         for damage in self._check.damage:
-            cause, fix = self._repair(damage)
-            if fix or damage.is_certain:
+            cause, repair = self._cause_and_repair(damage)
+            if repair.command or damage.is_certain:
                 yield _described(damage)._replace(
-                    cause=argument_of(cause), last_change=self._changes.get(cause, ""), fix=fix
+                    cause=argument_of(cause),
+                    last_change=self._changes.get(cause, ""),
+                    fix=repair.command,
+                    later_changes=repair.later_changes,
                 )
 
-    def _repair(self, damage: Damage) -> tuple[Unit, str]:
-        """Return the likely cause, and the command that repairs it, if there is one."""
+    def _cause_and_repair(self, damage: Damage) -> tuple[Unit, _Repair]:
         if damage.harm is Harm.STALE_LOCK and isinstance(damage.unit, int):
-            return damage.unit, _unlock(self._check.tree.path_of(damage.unit), damage.unit)
+            return damage.unit, _Repair(_unlock(self._check.tree.path_of(damage.unit), damage.unit))
         for cause in damage.causes:
             # What brings a storage back for one guest does so for all.
             key = (cause, damage.harm, damage.decision.details)
             if key not in self._repairs:
-                self._repairs[key] = self._command(damage, cause)
-            if self._repairs[key]:
+                self._repairs[key] = self._repair(damage, cause)
+            if self._repairs[key].command:
                 return cause, self._repairs[key]
-        return next((each for each in damage.causes if each in self._changes), damage.causes[0]), ""
+        changed = (each for each in damage.causes if each in self._changes)
+        return next(changed, damage.causes[0]), _Repair()
 
     def _earlier(self, unit: Unit) -> list["PastVersion"]:
         present = self._check.tree.text_of(unit)
         return [each for each in self._versions.get(unit, ()) if each.text not in (present, b"")]
 
-    def _command(self, damage: Damage, cause: Unit) -> str:
-        for version in self._earlier(cause)[:VERSIONS_MAX]:
+    def _repair(self, damage: Damage, cause: Unit) -> _Repair:
+        for later_changes, version in enumerate(self._earlier(cause)[:VERSIONS_MAX]):
             if time.monotonic() > self._deadline_s:
                 break
-            if not self._check.tree.is_repaired_by(damage, cause, version.path, version.text):
-                continue
-            if version.before is not None:
-                return _line("undo", "--before", str(version.before), argument_of(cause))
-            if version.revision is not None:
-                return _line("undo", "--to", str(version.revision), argument_of(cause))
-            if version.archive is not None:
-                return _line("restore", str(version.archive), argument_of(cause))
-        return ""
+            if self._check.tree.is_repaired_by(damage, cause, version.path, version.text):
+                return _Repair(_command_for(version, argument_of(cause)), later_changes)
+        return _Repair()
 
 
 def _described(damage: Damage) -> DamagedUnit:
@@ -173,6 +175,13 @@ def _unlock(path: bytes, vmid: int) -> str:
     return f"{'qm' if b'/qemu-server/' in path else 'pct'} unlock {vmid}"
 
 
-def _line(*arguments: str) -> str:
-    """A name that looks like an option is not printed as a command."""
-    return "" if arguments[-1].startswith("-") else shlex.join(["pmxcfs-ctl", *arguments])
+def _command_for(version: "PastVersion", unit: str) -> str:
+    if unit.startswith("-"):  # it would be taken for an option
+        return ""
+    if version.before is not None:
+        return shlex.join(["pmxcfs-ctl", "undo", "--before", str(version.before), unit])
+    if version.revision is not None:
+        return shlex.join(["pmxcfs-ctl", "undo", "--to", str(version.revision), unit])
+    if version.archive is not None:
+        return shlex.join(["pmxcfs-ctl", "restore", str(version.archive), unit])
+    return ""

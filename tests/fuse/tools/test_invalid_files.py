@@ -43,6 +43,16 @@ def test_a_stray_letter_is_reported_with_its_line_until_it_is_removed(running, t
     assert explain(running, proxmox).returncode == 0
 
 
+def test_a_repair_says_that_it_reverts_later_changes(running, tmp_path_factory):
+    proxmox = install_perl_mock(tmp_path_factory.mktemp("perl"))
+    for text in ("good: 1\n", "xgood: 1\n", "xgood: 1\ngood: 2\n"):
+        (running.mountpoint / "storage.cfg.tmp.1").write_text(text)
+        (running.mountpoint / "storage.cfg.tmp.1").rename(running.mountpoint / "storage.cfg")
+    [finding] = json.loads(explain(running, proxmox, "--json").stdout)["concerns"]
+    assert finding["fix"].startswith("pmxcfs-ctl undo --before ")
+    assert "also reverts 1 later change" in finding["details"][-1]
+
+
 def test_modules_that_do_not_load_are_reported_as_no_check(running, tmp_path_factory):
     folder = tmp_path_factory.mktemp("perl")
     proxmox = install_perl_mock(folder)
