@@ -58,6 +58,7 @@ def test_write_path_runs_only_compiled_modules(make_lab, tmp_path):
     cold = []
     for began_s, ended_s in (map(float, line.split()) for line in times):
         during = [(file, name) for at_s, file, name in calls if began_s < at_s < ended_s]
-        cold.append({call for call in during if call[0] not in compiled})
+        # mypyc compiles ``typing.cast`` away.
+        cold.append({call for call in during if call[0] not in compiled and call[1] != "cast"})
     assert len(cold) == 8
     assert set() in cold, sorted(min(cold, key=len))  # one may coincide with a timer
