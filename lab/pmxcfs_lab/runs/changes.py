@@ -13,7 +13,7 @@ import sqlite3
 import tarfile
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
 from pathlib import Path
 
@@ -61,12 +61,10 @@ def read_changes(
     is_wanted: Callable[[str], bool] = lambda _: True,
 ) -> list[Change]:
     """Return the last changes since the lab was started or reset, in the cluster's order."""
-    mark = provider.layout.mark
-    since_unix_s = float(mark.read_text()) if mark.exists() else 0.0
+    since_unix_s = _since_unix_s(provider)
     plan = provider.plan
     with ExitStack() as stack:
-        # The copies contain secrets, so they stay in the lab's own folder.
-        scratch = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=provider.layout.state)))
+        scratch = stack.enter_context(_scratch_folder(provider))
         paths = on_all(plan.names, lambda node: _copy(provider, node, "history.db", scratch))
         found: dict[tuple[object, ...], tuple[Revision, History]] = {}
         has_history = False
@@ -79,7 +77,7 @@ def read_changes(
                         found[key] = (one, history)
                 has_history = True
         if not has_history:
-            changes = _last_changes(provider, since_unix_s, scratch)
+            changes = [each for each in read_last_changes(provider) if each.t <= until_unix_s]
             return [each for each in changes if is_wanted(each.path)][-CHANGES_MAX:]
         chosen = [
             (one, history)
@@ -105,6 +103,24 @@ def _copy(provider: Provider, node: str, name: str, scratch: Path) -> Path | Non
                     (scratch / f"{node}.{member.name}").write_bytes(file.read())
     path = scratch / f"{node}.{name}"
     return path if path.exists() else None
+
+
+def read_last_changes(provider: Provider) -> list[Change]:
+    """Return the last change of each file since the lab was started or reset, in their order."""
+    with _scratch_folder(provider) as scratch:
+        return _last_changes(provider, _since_unix_s(provider), scratch)
+
+
+def _since_unix_s(provider: Provider) -> float:
+    mark = provider.layout.mark
+    return float(mark.read_text()) if mark.exists() else 0.0
+
+
+@contextmanager
+def _scratch_folder(provider: Provider) -> Iterator[Path]:
+    """The copies contain secrets, so they stay in the lab's own folder."""
+    with tempfile.TemporaryDirectory(dir=provider.layout.state) as folder:
+        yield Path(folder)
 
 
 def _last_changes(provider: Provider, since_unix_s: float, scratch: Path) -> list[Change]:

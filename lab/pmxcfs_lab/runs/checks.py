@@ -25,7 +25,7 @@ from pmxcfs_lab.errors import LabError, LabTimeoutError, WaitTimeoutError
 from pmxcfs_lab.eventually import PATIENCE, POLL_S, eventually
 from pmxcfs_lab.lab import Lab
 from pmxcfs_lab.plan import references
-from pmxcfs_lab.provider import EXEC_WITHIN_S, ProgressCallback
+from pmxcfs_lab.provider import EXEC_WITHIN_S
 from pmxcfs_lab.runs.host_stalls import StallMonitor
 from pmxcfs_lab.runs.run_format import InvariantResult, Violation
 from pmxcfs_lab.runs.validators.catalogue import BY_NAME
@@ -139,14 +139,15 @@ class Checker:
         now_s: Callable[[], float],
         had_fault_since: Callable[[float], bool],
         monitor: StallMonitor,
-        say: ProgressCallback,
+        on_failure: Callable[[Violation], None],
     ) -> None:
+        """`on_failure` gets the first failure of each check, as soon as it happens."""
         self._lab = lab
         self._checks = checks
         self._now_s = now_s
         self._had_fault_since = had_fault_since
         self._monitor = monitor
-        self._say = say
+        self._on_failure = on_failure
         self._tallies = {check.name: _Tally() for check in checks}
         self._counting = threading.Lock()
         self._is_over = threading.Event()
@@ -270,11 +271,11 @@ class Checker:
                 began_s = time.monotonic() - check.within_s * PATIENCE
                 is_late = failure.is_timeout or check.when == "end"
                 stalled_s = round(self._monitor.dominating_s(began_s), 3) if is_late else 0.0
-                if not tally.failures:
-                    self._say(text.partition("\n")[0])
                 tally.failures.append(
                     Violation(check.name, self._now_s(), text, node, None, stalled_s)
                 )
+                if len(tally.failures) == 1:
+                    self._on_failure(tally.failures[0])
 
 
 def _call_function(test: Callable[[Lab, str], object], lab: Lab, node: str) -> None:

@@ -10,9 +10,7 @@ from pmxcfs_lab.runs.run_format import HIT, LAST_CHANGE, Change, Violation
 CHANGES_SHOWN_MAX = 30
 VIOLATION_CHARACTERS_MAX = 160
 
-NO_HISTORY = (
-    "No node keeps a history, as Python pmxcfs does, so only each file's last change is known."
-)
+NO_HISTORY = "No node keeps a history, so only the last change of each file is known."
 
 FAULT, VIOLATION, CHANGE = "fault", "violation", "change"
 

@@ -112,8 +112,14 @@ UNIQUE = "! sort /etc/pve/given-* | uniq -d | sed 's/$/ from the counter was giv
 FILES = {"counter": "1\n", "given-none": "", "priv/token": SECRET}
 
 
-def run(folder, *options, nodes=2, services=None, **section):
-    content = {"nodes": nodes, "files": FILES, "services": services or {}, "run": section}
+def run(folder, *options, nodes=2, services=None, daemon="", **section):
+    content = {
+        "nodes": nodes,
+        "daemon": daemon,
+        "files": FILES,
+        "services": services or {},
+        "run": section,
+    }
     (folder / "lab.yml").write_text(json.dumps(content))
     return lab(folder, "run", "-f", "lab.yml", "--seed", "5", "--folder", "run", *options)
 
@@ -130,6 +136,16 @@ def test_the_users_invariant_decides_the_verdict_and_the_report_tells_why(tmp_pa
     assert "write counter" in (tmp_path / "run/report.html").read_text()
     assert_no_secret(tmp_path / "run")
     assert lab(tmp_path, "judge", "run").returncode == 3
+
+
+def test_without_a_history_the_report_has_the_last_changes_before_the_violation(tmp_path):
+    services = {"agent": "while sleep 0.2; do date >/etc/pve/beat; done"}
+    options = ("--check", "test ! -e /etc/pve/beat")
+    done = run(
+        tmp_path, *options, nodes=1, services=services, daemon="--history 0", seconds=3, traffic=[]
+    )
+    assert_in_order(done.stdout, "No node keeps a history", "node1 +last change of beat", "!!! The")
+    assert_no_secret(tmp_path / "run")
 
 
 def test_a_command_that_fails_without_a_fault_and_an_exit_are_violations(tmp_path):

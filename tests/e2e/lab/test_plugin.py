@@ -255,7 +255,7 @@ def test_the_report_and_the_kept_cluster_are_as_at_the_failure(tmp_path):
     lab = open_lab(re.search(r"--lab (\S+) down", said)[1])
     try:
         assert "pve1: corosync down, pmxcfs down" in said
-        assert re.search(r"T[\d:.+-]+ injected stop node=pve1", said)
+        assert re.search(r"[\d:.]{12}  \*\*\* injected stop node=pve1", said)
         assert "`pmxcfs-lab logs" not in said
         assert [row.pmxcfs for row in lab.statuses()] == ["down"]
     finally:
