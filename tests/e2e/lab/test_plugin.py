@@ -211,7 +211,7 @@ def test_missing_prerequisite_is_reported_with_the_command_that_needs_no_privile
 def test_failing_custom_binary_is_reported_with_its_last_log_line(tmp_path):
     (tmp_path / "daemon").write_text("#!/bin/sh\necho 'no such library'\nexit 127\n")
     (tmp_path / "daemon").chmod(0o755)
-    said = run_pytest(tmp_path, WAITS, "--pmxcfs-binary=1=daemon", "--pmxcfs-binary=2=daemon")
+    said = run_pytest(tmp_path, WAITS, "--pmxcfs-binary=1=daemon")
     assert "node1: pmxcfs exited 127. Its log ends with: no such library" in said
     assert "The logs are in" in said
 
