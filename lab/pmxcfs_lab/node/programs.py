@@ -48,6 +48,9 @@ STOPPED_WITHIN_S = 10.0 * PATIENCE
 KILLED_WITHIN_S = 1.0
 """A killed process cannot exit while a call of it is pending in /etc/pve. It counts as ended."""
 
+EXITED_WITHIN_S = 0.5
+"""A process closes its pipes a moment before its exit status is there."""
+
 OUTPUT_BYTES_MAX = 1 << 20
 
 
@@ -118,6 +121,7 @@ class Programs:
         self._programs: dict[str, _Program] = {}
         self._exits: list[dict[str, Any]] = []
         self._streams: list[_Stream] = []
+        self._pipe_closed_s = 0.0
         with suppress(FileNotFoundError):
             stored = json.loads((folder / "programs.json").read_bytes())
             self._exits = stored["exits"]
@@ -214,7 +218,9 @@ class Programs:
 
     def is_busy(self) -> bool:
         """Whether `advance` has more to do soon, even if no pipe becomes readable."""
-        return any(each.phase in (WAITING, STARTING, STOPPING) for each in self._programs.values())
+        phases = {each.phase for each in self._programs.values()}
+        may_have_exited = time.monotonic() < self._pipe_closed_s + EXITED_WITHIN_S
+        return may_have_exited or not phases.isdisjoint((WAITING, STARTING, STOPPING))
 
     def note_exit(self, pid: int, status: int) -> None:
         """Take the exit status of one of the agent's children."""
@@ -357,8 +363,11 @@ class Programs:
         self._store()
 
     def _copy_output(self) -> None:
+        before = len(self._streams)
         for _ in range(2):  # the second read finds the end of a pipe
             self._streams = [stream for stream in self._streams if stream.copy()]
+        if len(self._streams) < before:
+            self._pipe_closed_s = time.monotonic()
 
     def _members(self, program: _Program) -> list[int]:
         return members(program.token, program.pid)

@@ -4,7 +4,9 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 
-from pmxcfs_lab.runs.run_data import HEALED, Recording
+from pmxcfs_lab.errors import LabError
+from pmxcfs_lab.faults.catalogue import from_json, to_words
+from pmxcfs_lab.runs.run_data import HEALED, FaultInterval, Recording
 from pmxcfs_lab.runs.run_format import HIT, LAST_CHANGE, Change, Violation
 
 CHANGES_SHOWN_MAX = 30
@@ -87,15 +89,21 @@ def story_of(recording: Recording, shown_max: int = CHANGES_SHOWN_MAX) -> Story 
     first = recording.run.violations[0]
     events = [Moment(first.t, VIOLATION, " ".join(first.text.split())[:VIOLATION_CHARACTERS_MAX])]
     for span in recording.spans:
-        has_details = span.details and not span.hits_a_program
-        words = f"{span.title} ({span.details})" if has_details else span.title
+        words = _words_of(span)
         events.append(Moment(span.began_s, FAULT, words))
         if span.state == HEALED:
-            events.append(Moment(span.ended_s, FAULT, f"healed {span.title}"))
+            events.append(Moment(span.ended_s, FAULT, f"healed {words}"))
     hits = [Moment(each.t, FAULT, each.summary) for each in recording.changes if each.action == HIT]
     earlier = [each for each in (*events, *hits) if each.t <= first.t]
     changes = [each for each in recording.changes if each.action != HIT]
     return tell(changes, earlier, subject_of(first, recording), shown_max)
+
+
+def _words_of(span: FaultInterval) -> str:
+    try:
+        return to_words(from_json(span.fault))
+    except LabError:  # its class is the user's own, or has changed since the run
+        return span.title
 
 
 def subject_of(violation: Violation, recording: Recording) -> str:

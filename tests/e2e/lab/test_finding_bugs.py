@@ -189,7 +189,7 @@ def test_a_test_runs_faults_against_its_own_process_and_function(tmp_path):
         said,
         "verdict: violated, with the seed 9",
         'The check "is_not_stuck" failed on node1: the lock was left behind',
-        r"\*\*\* kill node1",
+        r"\*\*\* kill node=node1",
         "create stuck",
         re.escape("to repeat it: pytest 'test_own.py::test_lock[kill]' --pmxcfs-seed=9"),
     )
