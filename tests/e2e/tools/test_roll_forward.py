@@ -17,12 +17,14 @@ CONTENT = "cd /etc/pve; grep -r . --exclude='.*' --exclude=corosync.conf | sort"
 STOP = "systemctl stop pve-cluster"
 LOSSES = {
     "damaged": f"{STOP}; dd if=/dev/zero of={DATABASE} bs=1k count=12 conv=notrunc",
+    "wiped": "sleep 3; rm -rf /etc/pve/nodes /etc/pve/priv /etc/pve/user.cfg; sync /etc/pve",
     "replaced-by-an-empty-one": f"{STOP}; rm {DATABASE}*; systemctl start pve-cluster",
 }
 
 
 @pytest.mark.parametrize(
-    "loss", ["damaged", pytest.param("replaced-by-an-empty-one", marks=pytest.mark.tier("release"))]
+    "loss",
+    [x if x == "damaged" else pytest.param(x, marks=pytest.mark.tier("release")) for x in LOSSES],
 )
 def test_a_newer_guest_returns_and_a_revoked_token_does_not(make_lab, loss):
     cook = Cook(make_lab(1))

@@ -1,4 +1,4 @@
-"""Plans the changes that bring a backup up to the moment at which the database was lost.
+"""Plans the changes that bring a backup up to the moment at which the tree was lost.
 
 The history is another file, and usually survives. Without its changes, a newer guest would be gone,
 and a revoked token would work again.
@@ -7,7 +7,7 @@ and a revoked token would work again.
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from hashlib import sha256
-from itertools import pairwise
+from itertools import takewhile
 
 from pmxcfs.core.history.db_reader import Revision
 from pmxcfs.core.pve import users
@@ -18,7 +18,7 @@ from pmxcfs.core.pve.needs import USERS
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.planner.decisions import Decision, Kind, Reason, Subject
 from pmxcfs.tools.planner.plan import FileChange, Files, Plan, is_restorable, places_of
-from pmxcfs.tools.restore.proposals.installations import Source, ThisHost, is_wiped
+from pmxcfs.tools.restore.proposals.installations import Source, ThisHost
 from pmxcfs.tools.timeline.recorded import ABSENT, DIRECTORY, UNKNOWN, State, Timeline, Transition
 
 _Later = dict[bytes, list[Transition]]
@@ -28,15 +28,10 @@ _Later = dict[bytes, list[Transition]]
 def plan_roll_forward(
     here: ThisHost, source: Source, timeline: Timeline | None, revisions: Sequence[Revision]
 ) -> Plan:
-    """Return the changes to a backup's files. An intact database is replaced on purpose."""
+    """Return the changes to a backup's files. An intact tree is replaced on purpose."""
     backup, root = source.snapshot.files, source.tree.root
-    resets = [
-        x.number for before, x in pairwise(revisions) if x.version < root.version <= before.version
-    ]
-    # A daemon that finds no database starts with an empty one, and records that all is gone.
-    is_new = resets and places_of(backup) and not places_of(here.snapshot.files)
-    was_wiped = here.is_sound and not is_new and is_wiped(here.snapshot.files, backup)
-    if here.is_sound and here.snapshot.files and not (is_new or was_wiped):
+    is_damaged = not (here.is_sound and here.snapshot.files)
+    if not is_damaged and places_of(here.snapshot.files):
         return Plan()
     if timeline is None or timeline.begins_ms > ((source.time_s or root.mtime) + 1) * 1000:
         return Plan([], [] if here.is_sound else [Kind.UNCHECKED.of(None, Reason.NO_LATER_CHANGES)])
@@ -44,14 +39,19 @@ def plan_roll_forward(
     first = next((each.number for each in newer), None)
     if first is None:
         return Plan()
-    end = resets[-1] if is_new else revisions[-1].number + 1
-    if was_wiped:  # neither the removals nor the keys that Proxmox VE has made since are wanted
-        end = _start_of_wipe(timeline, backup) or end
-    later = {
-        path: own
-        for path, changes in timeline.paths.items()
-        if is_restorable(path) and (own := [x for x in changes if first <= x.revision.number < end])
-    }
+    recent = (
+        x for changes in timeline.paths.values() for x in changes if x.revision.number >= first
+    )
+    changes_in_order = sorted(recent, key=lambda each: each.revision.number)
+    wipe = _wipe_in(changes_in_order, backup, timeline)
+    if not (is_damaged or any(each.before is DIRECTORY for each in wipe)):
+        return Plan()
+    later: _Later = {}
+    for each in changes_in_order:
+        if is_restorable(each.path) and not (
+            wipe and each.revision.number >= wipe[0].revision.number
+        ):
+            later.setdefault(each.path, []).append(each)
     if not source.is_own and not all(
         _is_state_of(backup.get(x), later[x][0].before) for x in later
     ):
@@ -90,6 +90,25 @@ def _is_wanted(change: Transition, timeline: Timeline) -> bool:
     return lock_of(text or b"") == "destroyed"
 
 
+def _wipe_in(changes: Sequence[Transition], backup: Files, timeline: Timeline) -> list[Transition]:
+    """Return the removals by the command that took the last guest, unless that destroyed it.
+
+    A daemon that finds no database starts with an empty one, and records the same removals.
+    """
+    guests = {*places_of(backup).values()}
+    last = None
+    for at, each in enumerate(changes):
+        if parse_guest_path(each.path):
+            (guests.discard if each.after is ABSENT else guests.add)(each.path)
+            last = at
+    if guests or last is None or lock_of(timeline.text_of(changes[last].before)) == "destroyed":
+        return []
+    action = changes[last].action
+    earlier = (each for each in reversed(changes[:last]) if each.action == action)
+    removals = [*takewhile(lambda x: x.revision.action == "delete" or x.revision.is_sync, earlier)]
+    return [*reversed(removals), *(each for each in changes[last:] if each.action == action)]
+
+
 def _is_state_of(text: bytes | None, state: State) -> bool:
     if state is UNKNOWN:
         return True
@@ -109,21 +128,16 @@ def _replayed(
 
     files = dict(backup)
     unknown = []
-    removed = {}
     for path, changes in sorted(later.items()):
         last = changes[-1]
         if last.after in (ABSENT, DIRECTORY):
             files.pop(path, None)
-            if last.revision.target is None:
-                removed[path] = text_of(path, last.before) or backup.get(path, b"")
         elif (text := text_of(path, last.after)) is not None:
             files[path] = text
         elif last.revision.size == 0:
             files[path] = b""
         else:
             unknown.append(path)
-    if places_of(backup) and not places_of(files):  # nobody wants a wiped /etc/pve back
-        files |= _before_wipe(removed)
     # The history has no copy of a secret that is in use. But one that was only deleted can go.
     logins = {b"root@pam", *users.records_in(files.get(USERS, b""))}
     for path in {*unknown} & {*LOGIN_SECRETS} & files.keys():
@@ -137,13 +151,6 @@ def _replayed(
         files.pop(path, None)
         files |= {path: backup[path]} if path in backup else {}
     return files, [path for path in unknown if not is_ticket_key(path)]  # it is renewed daily
-
-
-def _before_wipe(removed: Files) -> Files:
-    """Return the removed files, with each guest once, and none that Proxmox VE has destroyed."""
-    kept = {path: text for path, text in removed.items() if text and lock_of(text) != "destroyed"}
-    guests = {*places_of(kept).values()}
-    return {x: text for x, text in kept.items() if x in guests or not parse_guest_path(x)}
 
 
 def _decisions(changes: Sequence[FileChange], files: Files, source: Source) -> Iterator[Decision]:
