@@ -9,11 +9,13 @@ from typing import Final, NamedTuple
 from pmxcfs.core.pve.guest_config import BLANK, Block, Line, text_of
 from pmxcfs.core.pve.guests import guest_of, is_same_guest
 
-MASK: Final = re.compile(
-    rb"(?m)^(?!#)[^\n]*?[:= \t](?:\*{10}|<hidden>|<redacted>|HIDDEN(?:-NEW)?)(?:[,:]|[ \t\r]*$)"
-    rb"|(?://|[?%])HIDDEN(?:-NEW)?(?![\w-])|#[ \t]?HIDDEN(?:-NEW)?\r?$"  # in a URL, or as a note
+_MASKS: Final = (b"*" * 10, b"<hidden>", b"<redacted>", b"HIDDEN-NEW", b"HIDDEN")
+"""What Proxmox VE, ``pvereport`` and our diffs print in place of a secret."""
+
+_MASKED_LINE: Final = re.compile(
+    rb"(?m)^(?!#).*?[:= \t](?:%b)(?:[,:]|[ \t\r]*$)" % b"|".join(map(re.escape, _MASKS))
+    + rb"|(?://|[?%])HIDDEN(?:-NEW)?(?![\w-])|#[ \t]?HIDDEN(?:-NEW)?\r?$"  # in a URL, or as a note
 )
-"""A value that Proxmox VE, ``pvereport`` or one of our diffs has masked."""
 
 _PASSWORD: Final = "cipassword"
 
@@ -23,6 +25,11 @@ class Completed(NamedTuple):
 
     text: bytes
     missing: list[str]
+
+
+def has_mask(text: bytes) -> bool:
+    """Whether a text has a mask in place of a value or a note."""
+    return any(mask in text for mask in _MASKS) and _MASKED_LINE.search(text) is not None
 
 
 def is_printed(text: bytes) -> bool:
@@ -59,4 +66,4 @@ def completed(copy: bytes, newest: bytes) -> Completed:
 
 
 def _is_masked(main: Block) -> bool:
-    return any(MASK.match(line.text) for line in main.lines if line.key == _PASSWORD)
+    return any(has_mask(line.text) for line in main.lines if line.key == _PASSWORD)

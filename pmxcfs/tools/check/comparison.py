@@ -110,10 +110,9 @@ ACCEPTABLE: Final = frozenset(Finding) - {
     Finding.DUPLICATE_STORAGE,
     Finding.HA_WITHOUT_GUEST,
     Finding.LOCK_UNREACHABLE,
-    Finding.MASKED,
     Finding.SDN_LOCKED,
 }
-"""What an operator may want. The rest endangers other guests or a task, or is never right."""
+"""What an operator may want. The rest would endanger other guests, or collide with a task."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,7 +9,7 @@ from pmxcfs.core.pve.files import Role, Syntax, kind_of
 from pmxcfs.core.pve.guest_config import DISK
 from pmxcfs.core.pve.guests import guest_of
 from pmxcfs.core.pve.needs import Configuration
-from pmxcfs.core.pve.printed_config import MASK
+from pmxcfs.core.pve.printed_config import has_mask
 from pmxcfs.core.pve.sections import sections_of
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.check.comparison import Comparison, Finding
@@ -41,12 +41,12 @@ def check_masks(trees: Comparison) -> Iterator[Decision]:
     """Object to the masks that the plan would write. Every parser takes them for values."""
     for path in sorted(trees.paths):
         text = trees.after.files.get(path, b"")
-        if kind_of(path).syntax is Syntax.OPAQUE or not MASK.search(text):
+        if kind_of(path).syntax is Syntax.OPAQUE or not has_mask(text):
             continue
         known = {*_text_in(trees.before, path).split(b"\n")}
         names = _names_by_line(path, text)
         for number, line in enumerate(text.split(b"\n")):
-            if MASK.search(line) and line not in known:
+            if has_mask(line) and line not in known:
                 for subject in _subjects(trees, path, names[number]):
                     yield Kind.WARNING.of(subject, Finding.MASKED, [f"line {number + 1}"])
 

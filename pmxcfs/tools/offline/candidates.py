@@ -7,7 +7,7 @@ import io
 import os
 import re
 import sys
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import replace
 from enum import StrEnum
 from pathlib import Path
@@ -192,6 +192,8 @@ class Survey:
             return b"", Form.FILES
         if not forms:
             cause = _EMPTY_MOUNT if self.inventory.has_mountpoint else UNKNOWN_FORM
+            if any(map(loose_files.may_be_guest, self._files)) and cause is UNKNOWN_FORM:
+                cause = "Its files are named like guests, but have no guest's settings in UTF-8"
             hints = filter(None, [omissions.split_hint(self._shown)])
             raise StorageError(
                 f"{self.name_of(self._inner)} does not contain {FORMS}"
@@ -221,9 +223,9 @@ class Survey:
         """Give each file its place, if they are not laid out as in /etc/pve."""
         roots = {root for root in self._roots if is_within(root, self._inner)}
         has_strays = any(not _IN_GUEST_DIRECTORY.search(path) for path in self._loose_guests)
-        if len(roots) < 2 and not has_strays:
-            return False
         copies = loose_files.copies_by_place(self._files, self._loose_guests, roots)
+        if not has_strays and not self._needs_placing(copies, roots):
+            return False
         for place, paths in sorted(copies.items()):
             if len(paths) > 1 and not has_strays:
                 return False  # each root is a backup of its own
@@ -236,6 +238,19 @@ class Survey:
         self.places = {paths[0]: place for place, paths in copies.items()}
         self.unplaced = sorted({*self._files} - self.places.keys() - self._loose_guests.keys())
         return bool(self.places)
+
+    def _needs_placing(self, copies: Mapping[bytes, Sequence[bytes]], roots: set[bytes]) -> bool:
+        """Whether files that include no stray guest are something else than a part of /etc/pve."""
+        if not roots:
+            is_setting = any(place.endswith((b".cfg", b".fw")) for place in copies)
+            return is_setting and not self.inventory.has_mountpoint
+        if len(roots) > 1:
+            return True
+        # Only what was copied from /etc/pve itself belongs there if we do not know it.
+        (root,) = roots
+        known = {path for paths in copies.values() for path in paths}
+        has_unknown = any(is_within(path, root) and path not in known for path in self._files)
+        return has_unknown and bool(self._loose_guests) and not _is_named(root, b"pve")
 
     def _unpacks(self, path: bytes) -> bool:
         return is_within(self._inner, path) or (

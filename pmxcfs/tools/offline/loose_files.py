@@ -57,10 +57,12 @@ def copies_by_place(
 
 
 def _place_of(path: bytes, roots: Collection[bytes]) -> bytes | None:
-    """The host has a vzdump.conf and an authorized_keys too, so such a name alone is not enough."""
+    """The host has a vzdump.conf and Ceph's keyrings too, so such a name alone is not enough."""
     names = path.split(b"/")
     for depth in (3, 2):
-        if len(names) >= depth and kind_of(ending := b"/".join(names[-depth:])).module:
+        ending = b"/".join(names[-depth:])
+        is_hosts = ending.startswith(b"ceph/") and b"/".join(names[:-depth]) not in roots
+        if len(names) >= depth and kind_of(ending).module and not is_hosts:
             return ending
     name = names[-1]
     if _FIREWALL_NAME.fullmatch(name):

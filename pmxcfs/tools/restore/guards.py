@@ -20,7 +20,7 @@ from pmxcfs.core.errors import CommandError
 from pmxcfs.core.options import RUN_DIR, Options, host_name
 from pmxcfs.core.pve.files import HA_RESOURCES, ROOT_CERTIFICATE
 from pmxcfs.core.pve.guests import guest_of
-from pmxcfs.core.pve.printed_config import MASK
+from pmxcfs.core.pve.printed_config import has_mask
 from pmxcfs.core.pve.references import managed_guests
 from pmxcfs.core.terminal.output import join_words
 from pmxcfs.core.tree.guests import parse_guest_path
@@ -284,7 +284,7 @@ def require_whole_copy(source: Source) -> None:
     files = source.snapshot.files
     if source.is_loose:
         lack = "has only some files of /etc/pve"
-    elif source.is_file_copy and any(MASK.search(files[x]) for x in places_of(files).values()):
+    elif source.is_file_copy and any(has_mask(files[x]) for x in places_of(files).values()):
         lack = "has guests whose password is masked, as in the output of qm config"
     else:
         return

@@ -16,7 +16,7 @@ from pmxcfs.core.options import MOUNTPOINT, host_name
 from pmxcfs.core.pve.files import TABLE, Syntax, kind_of
 from pmxcfs.core.pve.guests import guest_of
 from pmxcfs.core.pve.needs import Configuration
-from pmxcfs.core.pve.printed_config import MASK, completed, is_printed
+from pmxcfs.core.pve.printed_config import completed, has_mask, is_printed
 from pmxcfs.core.terminal.output import path_argument
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.offline.loose_files import GUEST_NAME
@@ -74,28 +74,29 @@ def as_backup(
             f"{place} is the output of pvesh, as JSON or as a table. A guest's file has one "
             "KEY: VALUE in each line"
         )
-    if kind_of(path).syntax not in (Syntax.OPAQUE, Syntax.GUEST):
-        content = re.sub(rb"(?m)\r$", b"", content)
+    content = _as_unix_text(path, content)
     return path, Snapshot({**present.files, path: content}, present.directories)
 
 
 def with_guests_completed(source: Source, mount: Mount) -> Source:
     """Give each printed guest what ``qm config`` leaves out, from the guest's newest good file."""
+    if not (source.is_single_file or source.is_file_copy):
+        return source
     files = dict(source.snapshot.files)
-    is_handmade = source.is_single_file or source.is_file_copy
-    printed = {
-        x: path for x, path in places_of(files).items() if is_handmade and is_printed(files[path])
-    }
+    if source.is_loose:
+        files = {path: _as_unix_text(path, text) for path, text in files.items()}
+    source = replace(source, snapshot=source.snapshot._replace(files=files))
+    printed = {vmid: path for vmid, path in places_of(files).items() if is_printed(files[path])}
     if not printed:
         return source
     present = Configuration(mount.snapshot().files)
     earlier = earlier_versions(printed)
     gaps = [*source.gaps]
     for vmid, path in printed.items():
-        if files[path] != present.guest(vmid) or MASK.search(files[path]):
+        if files[path] != present.guest(vmid) or has_mask(files[path]):
             versions = (present.guest(vmid), *earlier.get(vmid, ()))
             newest = next(
-                (x for x in versions if guest_of(x).disks and not MASK.search(x)), versions[0]
+                (x for x in versions if guest_of(x).disks and not has_mask(x)), versions[0]
             )
             files[path], missing = completed(files[path], newest)
             if missing:
@@ -108,6 +109,15 @@ def gaps_in(source: Source, selection: Selection) -> list[Decision]:
     places = places_of(source.snapshot.files) if source.gaps and not selection.keys else {}
     asked = {vmid for vmid, path in places.items() if selection.covers(path)}
     return [x for x in source.gaps if x.subject in asked or selection.is_everything]
+
+
+def _as_unix_text(path: bytes, content: bytes) -> bytes:
+    """Remove what an editor on Windows adds. Proxmox VE reads a guest with carriage returns."""
+    syntax = kind_of(path).syntax
+    if syntax is Syntax.OPAQUE:
+        return content
+    content = content.removeprefix(codecs.BOM_UTF8)
+    return content if syntax is Syntax.GUEST else re.sub(rb"(?m)\r$", b"", content)
 
 
 def _original_name(place: Path) -> str:

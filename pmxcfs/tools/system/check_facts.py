@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from functools import cached_property, partial
+from functools import cache, cached_property, partial
 
 from pmxcfs.core.options import MOUNTPOINT, host_name
 from pmxcfs.core.pve.answers import Complaint, ListVolumes, Verdicts
@@ -39,7 +39,7 @@ class CheckFacts:
             read_warnings=partial(self._read, wants_errors=False),
             planned=self._inventory(planned),
             inventory_of=lambda text: self._inventory(entries_of(STORAGES, text)),
-            is_out_of_reach=self._is_out_of_reach,
+            is_out_of_reach=cache(self._is_out_of_reach),
         )
 
     def _inventory(self, entries: Changes) -> Inventory:
@@ -54,7 +54,7 @@ class CheckFacts:
         return has_proxmox_modules()
 
     def _is_out_of_reach(self, node: str) -> bool:
-        """While this host's daemon is down, it writes no file that another node could see."""
+        """If the mount does not say who is online, no file can be written through it either."""
         with suppress(OSError):
             return self._has_proxmox and node != host_name() and self._others.is_out_of_reach(node)
         return False

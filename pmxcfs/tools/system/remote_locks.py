@@ -13,6 +13,7 @@ from functools import cache
 from typing import Final
 
 from pmxcfs.core.options import host_name
+from pmxcfs.core.terminal.output import notes, printable
 from pmxcfs.tools.system import perl
 from pmxcfs.tools.system.mount import Mount
 
@@ -111,4 +112,7 @@ class OtherNodes:
 
 @cache  # the plan and its execution share a login, which ends with this process
 def _login(node: str) -> NodeLocks | None:
-    return NodeLocks(node) if perl.has_proxmox_modules() else None
+    if not perl.has_proxmox_modules():
+        return None
+    notes.print(f"logging in to {printable(os.fsencode(node))} for its locks ...")
+    return NodeLocks(node)

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from pmxcfs.core.errors import StorageError
-from pmxcfs.core.pve.printed_config import MASK
+from pmxcfs.core.pve.printed_config import has_mask
 from pmxcfs.core.tree.state import Memdb
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools.offline.guests import add
@@ -117,7 +117,7 @@ def test_a_masked_copy_has_the_settings_and_no_secret(run, tmp_path):
     assert MARKER.findall("".join(copy.values())) == []
     text = copy["datacenter.cfg"] + copy["nodes/node1/qemu-server/100.conf"]
     masked = [line for line in text.splitlines() if "HIDDEN" in line]
-    assert [line for line in masked if not MASK.search(line.encode())] == []  # restore objects
+    assert [line for line in masked if not has_mask(line.encode())] == []  # restore objects
     assert f"memory: {ordinary(1)}" in copy["nodes/node1/qemu-server/100.conf"]
     assert copy["nodes/old/lxc/101.conf"] == "env: HIDDEN\nmemory: 512\n"
     assert [path for path in copy if "priv" in path or ".tmp" in path or "_status" in path] == []

@@ -68,3 +68,18 @@ def test_a_whole_copy_keeps_its_layout(read):
     files = GUESTS | {b"old/300.conf": VM, b"old/storage.cfg": STORAGES}
     source = read({path.decode(): text for path, text in files.items()})
     assert (source.snapshot.files, source.is_loose) == (files, False)
+
+
+def test_a_file_of_the_host_beside_guests_does_not_go_into_the_tree(read):
+    files = {"qemu-server/100.conf": VM, "lxc/200.conf": CT, "interfaces": b"auto lo\n"}
+    source = read(files | {"etc/ceph/ceph.client.admin.keyring": b"key"})
+    assert (source.snapshot.files, len(source.gaps)) == (GUESTS, 1)
+
+
+def test_a_folder_with_one_known_file_is_a_backup(read):
+    assert read({"jobs.cfg": b"vzdump: a\n"}).snapshot.files == {b"jobs.cfg": b"vzdump: a\n"}
+
+
+def test_guests_in_another_encoding_are_named_as_the_cause(read):
+    with pytest.raises(StorageError, match="no guest's settings in UTF-8"):
+        read({"100.conf": VM.decode().encode("utf-16")})

@@ -24,9 +24,9 @@ def rolled(backup, *edits, present=None):
         if not (path.startswith(b"priv/") or path.endswith(b".key")):
             contents |= {after: text, before: files.get(path)}
         action = "delete" if text is None else "write" if before else "create"
-        when = (number, number * 9000, number * 9000, 100 + number, 1, "a")
+        when = (number, number * 10, number * 10, 100 + number, 1, "a")
         what = (action, path, None, len(text or b""), False, after, before, False)
-        revisions.append(Revision(*when, *what, Author(None, None, None), number * 9000))
+        revisions.append(Revision(*when, *what, Author(None, None, None), number * 10))
         files[path] = text
     here = ThisHost("a", Snapshot(present or {}), present is not None, b"", b"", {})
     source = Source(Tree.new(), Snapshot(backup), b"", {}, [])
