@@ -1,6 +1,6 @@
 """The inputs of the result check, and the reasons that it can give."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from enum import Enum, unique
@@ -166,11 +166,13 @@ def ask_nothing(_present: Files, _after: Files) -> Context:
 
 
 def storage_not_asked(
-    subject: Subject, inventory: Inventory, volumes: Iterable[str] = ()
+    subject: Subject, inventory: Inventory, volumes: Sequence[str] = ()
 ) -> Decision:
     """Return the remark that volumes are unknown, with the cause."""
     cause = "Proxmox VE is not installed"
-    if inventory.has_proxmox:
+    if inventory.has_proxmox and volumes and all(each.startswith("/") for each in volumes):
+        cause = "they are paths of a host, which no storage lists"
+    elif inventory.has_proxmox:
         cause = "their storage is inactive or gave no answer"
     return Kind.UNCHECKED.of(subject, Finding.STORAGE_NOT_ASKED, volumes, cause=cause)
 

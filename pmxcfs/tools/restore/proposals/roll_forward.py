@@ -4,10 +4,9 @@ The history is another file, and usually survives. Without its changes, a newer 
 and a revoked token would work again.
 """
 
-from collections import defaultdict
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from hashlib import sha256
-from itertools import takewhile
 
 from pmxcfs.core.history.db_reader import Revision
 from pmxcfs.core.pve import users
@@ -18,7 +17,7 @@ from pmxcfs.core.pve.needs import USERS
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.planner.decisions import Decision, Kind, Reason, Subject
 from pmxcfs.tools.planner.plan import FileChange, Files, Plan, is_restorable, places_of
-from pmxcfs.tools.restore.proposals.installations import Source, ThisHost
+from pmxcfs.tools.restore.proposals.installations import Source, ThisHost, is_wiped
 from pmxcfs.tools.timeline.recorded import ABSENT, DIRECTORY, UNKNOWN, State, Timeline, Transition
 
 _Later = dict[bytes, list[Transition]]
@@ -30,8 +29,7 @@ def plan_roll_forward(
 ) -> Plan:
     """Return the changes to a backup's files. An intact tree is replaced on purpose."""
     backup, root = source.snapshot.files, source.tree.root
-    is_damaged = not (here.is_sound and here.snapshot.files)
-    if not is_damaged and places_of(here.snapshot.files):
+    if here.is_sound and here.snapshot.files and not is_wiped(here.snapshot.files, backup):
         return Plan()
     if timeline is None or timeline.begins_ms > ((source.time_s or root.mtime) + 1) * 1000:
         return Plan([], [] if here.is_sound else [Kind.UNCHECKED.of(None, Reason.NO_LATER_CHANGES)])
@@ -42,15 +40,9 @@ def plan_roll_forward(
     recent = (
         x for changes in timeline.paths.values() for x in changes if x.revision.number >= first
     )
-    changes_in_order = sorted(recent, key=lambda each: each.revision.number)
-    wipe = _wipe_in(changes_in_order, backup, timeline)
-    if not (is_damaged or any(each.before is DIRECTORY for each in wipe)):
-        return Plan()
     later: _Later = {}
-    for each in changes_in_order:
-        if is_restorable(each.path) and not (
-            wipe and each.revision.number >= wipe[0].revision.number
-        ):
+    for each in _before_wipe(sorted(recent, key=lambda x: x.revision.number), backup, timeline):
+        if is_restorable(each.path):
             later.setdefault(each.path, []).append(each)
     if not source.is_own and not all(
         _is_state_of(backup.get(x), later[x][0].before) for x in later
@@ -66,47 +58,29 @@ def plan_roll_forward(
     return Plan(changes, decisions)
 
 
-def _start_of_wipe(timeline: Timeline, backup: Files) -> int:
-    """Return the first revision of the action that has removed most of the backup's files."""
-    removals = defaultdict(list)
-    for path in backup.keys() & timeline.paths.keys():
-        for each in timeline.paths[path]:
-            if each.after is ABSENT:
-                removals[each.action].append(each.revision.number)
-    if not removals:
-        return 0
-    action = max(removals, key=lambda each: (len(removals[each]), max(removals[each])))
-    transitions = (each for changes in timeline.paths.values() for each in changes)
-    first = min(removals[action])
-    earlier = (x for x in transitions if x.revision.number < first)
-    return max((x.revision.number for x in earlier if _is_wanted(x, timeline)), default=0) + 1
-
-
-def _is_wanted(change: Transition, timeline: Timeline) -> bool:
-    """Tell a change just before a wipe from its beginning: it writes, or ends a `qm destroy`."""
-    if change.after is not ABSENT:
-        return True
-    text = timeline.content_of(change.before) if isinstance(change.before, bytes) else None
-    return lock_of(text or b"") == "destroyed"
-
-
-def _wipe_in(changes: Sequence[Transition], backup: Files, timeline: Timeline) -> list[Transition]:
-    """Return the removals by the command that took the last guest, unless that destroyed it.
+def _before_wipe(changes: list[Transition], backup: Files, timeline: Timeline) -> list[Transition]:
+    """If the changes end with a wiped tree, drop the wipe and the keys that were made after it.
 
     A daemon that finds no database starts with an empty one, and records the same removals.
     """
-    guests = {*places_of(backup).values()}
-    last = None
-    for at, each in enumerate(changes):
-        if parse_guest_path(each.path):
-            (guests.discard if each.after is ABSENT else guests.add)(each.path)
-            last = at
-    if guests or last is None or lock_of(timeline.text_of(changes[last].before)) == "destroyed":
-        return []
-    action = changes[last].action
-    earlier = (each for each in reversed(changes[:last]) if each.action == action)
-    removals = [*takewhile(lambda x: x.revision.action == "delete" or x.revision.is_sync, earlier)]
-    return [*reversed(removals), *(each for each in changes[last:] if each.action == action)]
+    last = {each.path: each.after for each in changes}
+    final = {path: text for path, text in backup.items() if path not in last}
+    final |= {path: b"" for path, state in last.items() if state not in (ABSENT, DIRECTORY)}
+    removals = Counter(each.action for each in reversed(changes) if each.after is ABSENT)
+    if not (removals and is_wiped(final, backup)):
+        return changes
+    [(wipe, _)] = removals.most_common(1)
+    end = max(at for at, x in enumerate(changes) if x.action == wipe and x.after is ABSENT)
+    # The same session may have written files or destroyed a guest just before, which is wanted.
+    for at in range(end, -1, -1):
+        each = changes[at]
+        if each.action != wipe:
+            continue
+        is_removal = each.after is ABSENT and lock_of(timeline.text_of(each.before)) != "destroyed"
+        if not (is_removal or each.revision.is_sync):
+            break
+        end = at
+    return changes[:end]
 
 
 def _is_state_of(text: bytes | None, state: State) -> bool:
