@@ -78,7 +78,9 @@ class _Check:
             if old and new and old != new and not dropped:
                 yield Kind.WARNING, Finding.ROLLED_BACK, old
         # Then a disk that was added since may be missing from both versions.
-        if guest_of(after).volumes - guest_of(before).volumes and not self._is_newer:
+        is_cut_off = self._inventory.at_backup is not None and _is_cut_off(before, after)
+        has_lost_disks = guest_of(after).volumes - guest_of(before).volumes
+        if (has_lost_disks or is_cut_off) and not self._is_newer:
             yield from self._unnamed_volumes(vmid)
 
     def duplicates(self, vmid: int) -> Iterator[Decision]:
@@ -243,6 +245,12 @@ class _Check:
             for mark in _marks(self._trees.after.guest(vmid)):
                 holders[mark].append(vmid)
         return holders
+
+
+def _is_cut_off(text: bytes, whole: bytes) -> bool:
+    """Whether a file ends before the last setting of another version. Proxmox VE sorts them."""
+    cut, last = guest_of(text), max(guest_of(whole).lines, default="")
+    return len(cut.blocks) == 1 and max(cut.lines, default="") < last
 
 
 def _marks(text: bytes) -> frozenset[str]:

@@ -176,10 +176,15 @@ def check_silent(status: NodeReport, conf: bytes, name: str) -> list[Decision]:
 def _unreachable(addresses: Mapping[str, Iterable[str]]) -> list[Decision]:
     """Return a decision for each host whose silence means nothing."""
     return [
-        Kind.UNCHECKED.of(name, Reason.NO_ROUTE, sorted({*addresses[name]}))
+        Kind.UNCHECKED.of(name, Reason.NO_ROUTE, _without_own(addresses[name]))
         for name in sorted(addresses)
         if not any(peers.has_route(str(ip)) for each in addresses[name] for ip in resolve(each))
     ]
+
+
+def _without_own(addresses: Iterable[str]) -> list[str]:
+    """Leave out this host's addresses, such as the 127.0.1.1 that Debian gives a host's name."""
+    return sorted({each for each in addresses if not this_host.has_address(each)})
 
 
 def refuse_unasked(unchecked: Iterable[Decision], dialogue: Dialogue) -> None:

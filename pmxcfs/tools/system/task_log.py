@@ -1,6 +1,7 @@
 """Reads which tasks Proxmox VE has run on guests. Source: PVE::RESTEnvironment and PVE::UPID."""
 
 import re
+from collections import Counter
 from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
@@ -34,11 +35,15 @@ def tasks_in(log: bytes) -> list[Task]:
 
 def read_tasks(cluster_log: bytes) -> list[Task]:
     """Return this host's tasks, and those of other nodes in ``.clusterlog``, oldest first."""
-    tasks = []
+    logs = []
     for name in (_ROTATED, "index"):
         with suppress(OSError):
-            tasks += tasks_in((DIRECTORY / name).read_bytes())
+            logs.append(tasks_in((DIRECTORY / name).read_bytes()))
     with suppress(OSError):
-        tasks += reversed(tasks_in((DIRECTORY / "active").read_bytes()))
-    tasks += reversed(tasks_in(cluster_log))
-    return sorted(dict.fromkeys(tasks), key=lambda each: each.start_s)
+        logs.append(tasks_in((DIRECTORY / "active").read_bytes())[::-1])
+    logs.append(tasks_in(cluster_log)[::-1])
+    # A task is in several logs, but equal ones in one log are tasks of the same second.
+    tasks: Counter[Task] = Counter()
+    for log in logs:
+        tasks |= Counter(log)
+    return sorted(tasks.elements(), key=lambda each: each.start_s)

@@ -408,3 +408,9 @@ def test_the_operator_can_let_two_guests_share_a_device_but_not_a_disk():
         findings = found(other, after, having(DISK, SECOND), is_single_file=True)
         assert findings
         assert all(reason in ACCEPTABLE for _, reason in findings) == is_acceptable
+
+
+def test_a_newer_volume_is_missed_in_a_file_that_is_cut_off():
+    whole, inventory = {VM: GUEST + b"vmgenid: 1\n"}, having(DISK, SECOND, recorded=listing(DISK))
+    assert found({}, whole, inventory) == [(100, Finding.ASSET_LOST)]
+    assert found({VM: whole[VM].replace(b"512", b"5")}, whole, inventory) == []
