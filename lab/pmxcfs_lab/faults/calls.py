@@ -84,9 +84,10 @@ class CallFault(NodeFault):
     pmxcfs nor corosync. Until the fault has hit its calls, each system call takes longer. The start
     can interrupt `epoll_wait` with EINTR, as a freeze does. No debugger can attach meanwhile.
 
-    Only 64-bit programs are seen, and no requests through io_uring or pmxcfs's IPC socket. The code
-    for arm64 has never been run. A command from `docker exec` or `nsenter` can escape during its
-    first 10 ms, unlike one from the lab. Containers need SYS_PTRACE, and Vagrant is not supported.
+    Only 64-bit programs are seen, and no requests through io_uring or pmxcfs's IPC socket. A
+    command from `docker exec` or `nsenter` can escape during its first 10 ms, unlike one from the
+    lab. Containers need SYS_PTRACE, and Vagrant is not supported. These faults have never been run
+    on arm64, or in a nested kernel.
     """
 
     needs_capability = Capability.CALLS

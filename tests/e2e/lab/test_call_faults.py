@@ -9,7 +9,8 @@ import sys
 from pathlib import Path
 
 import pytest
-from pmxcfs_lab import LabError, wait_until
+from pmxcfs_lab import LabError, LabWarning, wait_until
+from pmxcfs_lab.remote_access import shell_argv
 
 pytestmark = [pytest.mark.pmxcfs(strict=True), pytest.mark.lab_has("calls")]
 
@@ -167,3 +168,23 @@ def test_the_command_line_holds_a_call_while_other_nodes_race(lab):
     assert late.returncode == 1
     command("fault", "call_fails", "node=1", "path=typo")
     assert "had no effect" in command("heal", status=1)
+
+
+@pytest.mark.tier("release")
+@pytest.mark.lab_has("namespaces")
+@pytest.mark.pmxcfs(image="debian")
+def test_a_machines_units_and_ssh_sessions_are_hit_and_a_power_cut_ends_a_held_call(lab):
+    sandboxed = ("systemd-run", "--wait", "-pPrivateTmp=yes", "-pNoNewPrivileges=yes")
+    with lab.fault("call_fails", node=1, path="d", times=2) as fault:
+        assert not lab.exec(1, *sandboxed, "mkdir", "/etc/pve/d")
+        assert subprocess.run(shell_argv(lab, "node1", ["mkdir /etc/pve/d"])).returncode == 1
+        assert len(fault.calls()) == 2
+    held = lab.fault("call_held", node=1, path="d")
+    lab.run(1, "systemd-run", "mkdir", "/etc/pve/d")
+    held.wait_for_call()
+    lab.power_off(1)
+    with pytest.warns(LabWarning, match="tracer of node1 has ended"):
+        held.heal()
+    lab.boot(1)
+    lab.wait()
+    assert lab.exec(1, "mkdir", "/etc/pve/d")

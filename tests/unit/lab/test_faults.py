@@ -492,3 +492,16 @@ def test_other_commands_are_locked_out_while_a_record_of_faults_is_replaced(lab,
     Active(lab).inject(ClockSkew("node2", 30))
     Active(lab).heal(ClockSkew("node2", 30))
     assert sorted(replaced) == 2 * ["faults.json"] + 2 * ["node2.overrides"]
+
+
+@pytest.mark.parametrize("line", ["call_held node=1 path=a", "stale_lock"])
+def test_a_provider_that_cannot_trace_refuses_before_it_does_anything(lab, line):
+    lab.provider.asked.clear()
+    with pytest.raises(LabError, match="The provider paper does not support the fault"):
+        lab.fault(line)
+    assert lab.provider.asked == []
+
+
+def test_a_provider_without_simulated_disks_refuses_them_before_it_starts(lab):
+    with pytest.raises(LabError, match="cannot simulate disks"):
+        lab.check(make_plan("lab", 2, options=Options(disk=True)))
