@@ -94,6 +94,9 @@ _ONE_OF_SEVERAL: Final = (Harm.CANNOT_START, Harm.REFERENCE_BROKEN, Harm.STALE_L
 """A unit can have these beside other damage, each with a repair of its own."""
 
 
+_OF_DISKS: Final = (Harm.VOLUME_MISSING, Harm.CANNOT_START)
+
+
 class Damage(NamedTuple):
     """Something in the tree that does not work.
 
@@ -161,6 +164,14 @@ class PresentTree:
 
     def damage(self) -> list[Damage]:
         """Return all damage, causes before their effects."""
+        return self._damage
+
+    @cached_property
+    def _decisions(self) -> set[Decision]:
+        return {each.decision for each in self._damage}
+
+    @cached_property
+    def _damage(self) -> list[Damage]:
         invalid = [*self._invalid(self.files)]
         unreadable = {each.unit for each in invalid}
 
@@ -188,7 +199,7 @@ class PresentTree:
             return False
         if damage.harm is Harm.VOLUME_MISSING and isinstance(cause, EntryName):
             return self._is_in_earlier_place(damage, cause.name, text)
-        if damage.harm in (Harm.VOLUME_MISSING, Harm.CANNOT_START) and isinstance(cause, int):
+        if damage.harm in _OF_DISKS and isinstance(cause, int):
             findings = check_result(self.files, files, replace(self._context, read=None))
             if any(each.reason in _OTHER_DISKS for each in findings):
                 return False
@@ -201,7 +212,10 @@ class PresentTree:
         else:
             others = {path: text for path, text in files.items() if path not in paths}
             remaining = [*tree._of_units(others), *tree._of_keys()]
-        return not any(_is_unrepaired(damage, cause, each) for each in remaining)
+        new = [each for each in remaining if each.decision not in self._decisions]
+        # What was unreadable or empty may have hidden other damage. A guest's disk hides none.
+        is_worse = damage.harm in _OF_DISKS and any(each.unit == cause for each in new)
+        return not is_worse and not any(_is_unrepaired(damage, cause, each) for each in remaining)
 
     def text_of(self, unit: Unit) -> bytes | None:
         """Return a unit's present version, if it has one."""

@@ -149,12 +149,23 @@ def test_an_emptied_file_is_the_cause_and_only_a_version_with_the_entry_repairs_
     assert repairs == [True, False, False]
 
 
-@pytest.mark.parametrize("earlier", [vm(101), vm(100)], ids=["another guest's", "an outdated one"])
+@pytest.mark.parametrize(
+    "earlier",
+    [vm(101), vm(100), vm(100).replace("thin", "typo")],
+    ids=["another guest's", "an outdated one", "a mistyped one"],
+)
 def test_a_lost_disk_is_not_replaced_by_another(earlier):
     moved = vm(100).replace("disk-0", "disk-1") + "unused0: thin:vm-100-disk-0\n"
     tree = tree_with({VM: moved})
     [damage] = tree.damage()
     assert not tree.is_repaired_by(damage, 100, VM.encode(), earlier.encode())
+
+
+def test_a_mistyped_storage_does_not_repair_a_lost_disk():
+    tree = tree_with({}, volumes={x: y for x, y in VOLUMES.items() if y.vmid != 100})
+    [damage] = tree.damage()
+    mistyped = vm(100).replace("thin", "typo")
+    assert not tree.is_repaired_by(damage, 100, VM.encode(), mistyped.encode())
 
 
 def test_a_line_of_cron_is_not_printed():
