@@ -15,8 +15,9 @@ SAVES_MAX = 3000
 LARGE_FILES_MAX = 200
 
 
-def write(name, number, size_bytes):
-    Path(name).write_bytes(str(number).encode().ljust(size_bytes))
+def write(name, number, size_bytes, mode="wb"):
+    with Path(name).open(mode) as file:
+        file.write(str(number).encode().ljust(size_bytes))
 
 
 def save(number, size_bytes):
@@ -26,7 +27,7 @@ def save(number, size_bytes):
         write(name, number, size_bytes if number < 3 * LARGE_FILES_MAX else 0)
         return name
     temporary = Path(f"replaced.tmp.{os.getpid()}")
-    write(temporary, number, size_bytes)
+    write(temporary, number, size_bytes, "xb")
     return temporary.rename("replaced").name
 
 
