@@ -88,6 +88,8 @@ def test_a_service_returns_when_its_machine_has_rebooted_by_itself(pmxcfs_cluste
     process = lab.spawn(1, "sh", "-c", "echo started; exec sleep 602")
     process.wait_for_log("started")
     lab.run(1, "systemctl", "--no-block", "reboot")
+    # systemd would wait 90 s for a command that enters the machine while it shuts down.
+    wait_until(lambda: any("booted node1" in event for event in lab.events()))
     process.wait_for_log("started")
     wait_until(lambda: lab.programs() == {"node1": ["agent", "sh"]})
     lab.power_off(1)
