@@ -65,6 +65,8 @@ nav:
       - reference/alerts.md
       - reference/findings.md
       - reference/json.md
+      - system-calls.md
+      - limits.md
       - backup-rules.md
       - restore-rules.md
       - history-rules.md

@@ -17,12 +17,20 @@ from pathlib import Path
 from bench import day, fs, large, life, proxmox
 from bench.content import Content, make_database
 from bench.proxmox import C_DAEMON
-from bench.turns import Programs, Table, as_markdown, positive, without_means
+from bench.turns import Programs, Table, as_markdown, positive
 
 PAGE = Path(__file__).parents[1] / "docs/performance.md"
 README = PAGE.parents[1] / "README.md"
 TABLES = ("calls", "host", "mount", "load")
 OURS = "Python pmxcfs"
+HEADLINES = (
+    "an API request, ms",
+    "change a guest, ms",
+    "a change under cfs_lock, ms",
+    proxmox.CPU,
+    proxmox.MEMORY,
+)
+"""The rows that the README repeats."""
 
 FOOTPRINT = {
     "start to usable mount, s": "start, s",
@@ -98,7 +106,8 @@ def main() -> None:
         calls = proxmox.measure(proxmox.both_daemons(parser), wanted.turns)
         calls |= large.rejoin_times(programs, wanted.turns)
         _publish(calls)
-        README.write_text(with_table(README.read_text(), without_means(calls)))
+        headlines = {label: row for label, row in calls.items() if label in HEADLINES}
+        README.write_text(with_table(README.read_text(), headlines))
     if "host" in tables:
         _publish(proxmox.measure_host(proxmox.both_daemons(parser), wanted.turns))
     if "mount" in tables:

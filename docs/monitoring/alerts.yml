@@ -146,7 +146,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "the backup of {{ $labels.instance }} found {{ $value }} damaged guests, entries or files: run pmxcfs-ctl explain there"
-      # Delete what does not belong in `/etc/pve`. See the [limits](../guarantees.md#limits).
+      # Delete what does not belong in `/etc/pve`. See the [limits](../limits.md#limits).
       - alert: PmxcfsTreeNearlyFull
         expr: pmxcfs_tree_content_bytes / pmxcfs_tree_content_limit_bytes > 0.8 or pmxcfs_tree_entries / pmxcfs_tree_entries_limit > 0.8
         labels: {severity: warning}

@@ -267,7 +267,7 @@ formats.html#where-this-is-not-posix
   restrictions, what does not work in the folder, SQLite or git inside it
 security.html#supply-chain
   SBOM, third party dependencies
-guarantees.html#system-calls
+system-calls.html
   atomic write, temporary file and rename, half written or partial file
 guarantees.html#consistency-under-a-lock
   use a cluster lock in my script, mutex, run a job on only one node at a time

@@ -32,7 +32,7 @@ UNKNOWN = frozenset(
         *(errno.ENOTCONN, errno.ECONNABORTED, errno.ESHUTDOWN, errno.EPIPE, errno.ESTALE),
     }
 )
-"""Errors after which a change may have taken effect. Source: docs/guarantees.md."""
+"""Errors after which a change may have taken effect. Source: docs/system-calls.md."""
 
 NESTED_KERNEL_SLOWDOWN = 10
 NESTED_KERNEL_PAUSE_S_MAX = 2.0

@@ -26,7 +26,7 @@ Every member applies a change that was sent. Its caller can then still wait:
 - for corosync's reload, if it changes corosync.conf (``corosync/config_file.py``).
 
 Before the gate, the mount orders the writes to one file (``fuse/drafts.py``), and validates a
-new corosync.conf. docs/guarantees.md has the limit of each wait.
+new corosync.conf. docs/limits.md has the limit of each wait.
 
 **The pace** keeps local writers from running ahead of the C daemons in the cluster.
 

@@ -2,7 +2,7 @@
 
 A call takes effect after all calls of earlier phases, and after all calls of its node that had
 ended when it began. A change also follows such calls of other nodes. The model allows what
-docs/guarantees.md lists under "Races", and nothing else.
+docs/system-calls.md lists under "Races", and nothing else.
 """
 
 import os

@@ -1,4 +1,4 @@
-"""The tables of limits and timeouts in docs/guarantees.md have the numbers that the code uses.
+"""The tables of limits and timeouts in docs/limits.md have the numbers that the code uses.
 
 Each row is listed here by its first cell, with one source for each number in its second cell. A
 source is a constant of ``pmxcfs``, a setting in a file of ``packaging``, or a sum of these.
@@ -180,7 +180,7 @@ FACTORS = {"": 1, "KiB": 2**10, "MiB": 2**20, "GiB": 2**30}
 
 def rows(heading):
     """Return the second cell of each row of a section's table, by its first cell."""
-    text = re.sub(r"\[([^]]*)\]\([^)]*\)", r"\1", section("docs/guarantees.md", heading))
+    text = re.sub(r"\[([^]]*)\]\([^)]*\)", r"\1", section("docs/limits.md", heading))
     return dict(re.findall(r"^\| (.*?) \| (.*?) \|", text, re.M)[1:])
 
 
