@@ -176,6 +176,8 @@ def _user_units(line):
 
 def meaning(unit, text):
     """Return a unit's text without the order of its lists, which Proxmox shuffles."""
+    if text and unit[0] == "user.cfg" and unit[1].startswith("pool "):
+        return text.rstrip(":")  # its last field, the VNets, is optional
     if text and unit[0] in SECTION_FILES:
         return repr(sorted(sorted(re.split(r"[ ,]", line.strip())) for line in text.splitlines()))
     return text
