@@ -214,8 +214,6 @@ def parse(arguments: list[str], *, is_service: bool = False) -> Options:
     settings = vars(found)  # the parser's destinations match the fields of Options
     del settings["version"]
     name = settings.pop("nodename")
-    if found.is_strict:  # only this binding can refuse LISTXATTR
-        settings["fuse_binding"] = FuseBinding.PYFUSE3
     return Options(
         name or host_name(), has_given_name=name is not None, ignored=tuple(ignored), **settings
     )
@@ -365,7 +363,7 @@ def command_line() -> argparse.ArgumentParser:
         action="store_true",
         default=os.environ.get("PMXCFS_STRICT") == "1",
         help="refuse what the C daemon refuses, such as chmod 644 or a mount point that contains "
-        "files, to test tools that must work with both daemons. Implies --fuse-binding pyfuse3. "
+        "files, to test tools that must work with both daemons. "
         "PMXCFS_STRICT=1 in the environment has the same effect",
     )
     strictness.add_argument(

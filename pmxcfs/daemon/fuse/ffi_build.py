@@ -16,6 +16,7 @@ typedef struct fuse_req *fuse_req_t;
 struct fuse_session;
 
 struct fuse_session *pmxcfs_mount(const char *mountpoint, const char *options);
+extern bool pmxcfs_refuses_listxattr;
 void pmxcfs_unmount(struct fuse_session *session);
 int fuse_session_fd(struct fuse_session *session);
 bool pmxcfs_take_request(struct fuse_session *session);

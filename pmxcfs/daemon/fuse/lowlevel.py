@@ -46,6 +46,8 @@ class LowlevelConnection:
     def __init__(
         self, operations: PmxcfsOperations, mountpoint: Path, options: tuple[str, ...]
     ) -> None:
+        if operations.is_strict:
+            lib.pmxcfs_refuses_listxattr = True
         self._session = lib.pmxcfs_mount(os.fsencode(mountpoint), ",".join(options).encode())
         if self._session == ffi.NULL:
             raise OSError(ffi.errno, os.strerror(ffi.errno))

@@ -131,12 +131,16 @@ static void on_statfs(fuse_req_t request, fuse_ino_t inode)
     pmxcfs_on_statfs(give(request));
 }
 
+static bool pmxcfs_refuses_listxattr; /* for --strict, as the C daemon does */
+
 /* There are no extended attributes. Listing them must succeed, or tar and others warn about each
    file. GETXATTR stays unsupported, which the kernel remembers: otherwise it would request a file's
    capabilities before each write. */
 static void on_listxattr(fuse_req_t request, fuse_ino_t inode, size_t size)
 {
-    if (size)
+    if (pmxcfs_refuses_listxattr)
+        fuse_reply_err(request, EOPNOTSUPP);
+    else if (size)
         fuse_reply_buf(request, NULL, 0);
     else
         fuse_reply_xattr(request, 0);

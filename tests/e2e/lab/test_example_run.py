@@ -11,7 +11,6 @@ pytestmark = [pytest.mark.tier("release"), pytest.mark.lab_has("namespaces")]
 
 FOUND = (
     "lost-update",
-    "retry-applies-twice",
     "ignored-loss-of-quorum",
     "cache-survives-a-rejoin",
     "chmod",

@@ -322,10 +322,9 @@ def test_a_second_up_names_the_settings_that_differ(lab):
         lab.up(make_plan("lab", 2, options=Options(crypto=True)))
 
 
-@pytest.mark.parametrize("words", ["--fuse-binding lowlevel", "--fuse-binding=lowlevel"])
-def test_a_strict_lab_refuses_the_binding_that_it_would_not_use(words):
+def test_a_strict_lab_refuses_a_daemon_that_ignores_chmod():
     with pytest.raises(LabError, match="cannot be combined"):
-        Options(strict=True, daemon=tuple(words.split()))
+        Options(strict=True, daemon=("--ignore-chmod",))
 
 
 def test_a_wait_across_a_partition_fails_although_no_node_has_noticed_it(lab):
