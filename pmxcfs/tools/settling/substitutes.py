@@ -77,7 +77,11 @@ def _is_remnant_of_guest(text: bytes, earlier: bytes, is_orphaned: IsOrphaned) -
         return False
     if old.marks and not new.marks:  # it has neither a disk nor an identity
         return True
-    if any(map(is_orphaned, old.volumes - new.volumes)):
+    # A disk that was switched to a copy, or whose storage was renamed, is not lost.
+    added = (x for x in new.assets - old.assets if x.kind is AssetKind.VOLUME)
+    refilled = {x.slot for x in added if x.name not in old.volumes and is_orphaned(x.name)}
+    switched = {x.name for x in old.assets if x.slot in refilled - {"unused"}}
+    if any(map(is_orphaned, old.volumes - new.volumes - switched)):
         return True
 
     def may_remain(asset: Asset) -> bool:

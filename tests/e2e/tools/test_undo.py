@@ -47,7 +47,7 @@ def test_author_is_known_on_other_nodes_after_the_origin_node_dies(lab):
         eventually(is_named, within_s=20)
         lab.kill("node1", [Service.PMXCFS])
         lab.wait(["node2", "node3"])
-        assert re.search(r"node1 .* dead.cfg .* by bin \(tee\)", here.run(f"{CTL} history")[1])
+        assert re.search(r"node1 .* dead.cfg\b.* by bin \(tee\)", here.run(f"{CTL} history")[1])
 
 
 def test_web_interface_user_is_shown_as_probable_author_on_every_node(lab):
@@ -125,7 +125,7 @@ def test_after_a_wrong_clock_is_corrected_older_changes_are_not_reverted(lab):
         lab.wait()
         moment_s = time.time()
         here.run("sleep 0.1; echo bad >clock.cfg")
-        status, said = here.run(f"{CTL} undo --yes --since @{moment_s:.3f}")
+        status, said = here.run(f"{CTL} undo --yes --since @{moment_s:.3f} clock.cfg")
         assert (status, here.run("cat clock.cfg")[1]) == (0, "wanted\n"), said
 
 

@@ -175,7 +175,10 @@ class Model:
 
     def judge(self, node, moment):
         before, wanted = self.copy(), moment.tree
-        status, said = self.run(node, f"{CTL} undo --exact --yes --since @{moment.time_s:.3f}")
+        # Files of an unknown kind are only undone in a directory that is named.
+        scope = f"{self.top} priv/{self.top} nodes"
+        since = f"--since @{moment.time_s:.3f}"
+        status, said = self.run(node, f"{CTL} undo --exact --yes {since} {scope}")
         self.story.append(said)
         after = self.copy()
         named = set(re.findall(r"^(?:leave +|left )(\S+?)/?(?: as it is)?: ", said, re.MULTILINE))
@@ -212,7 +215,7 @@ class Model:
         mistake = chance.choice(chance.choice([SAVES, SAVES, (*others, SLOW_SAVE)]))
         self.run(chance.choice(self.up), mistake.format(text="bad", file=f"{place}/a"))
         self.moment()
-        scope = chance.choice([place, "/etc/pve", f"{place}/a {place}/b"])
+        scope = chance.choice([place, f"/etc/pve/{place}", f"{place}/a {place}/b"])
         status, said = self.run(node, f"{CTL} undo --yes {scope}")
         self.story.append(said)
         asks = "run one of the commands listed above" in said

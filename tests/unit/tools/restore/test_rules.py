@@ -136,6 +136,12 @@ def test_the_backup_is_compared_with_the_revision_before_the_remnant():
     assert advised(plan) == [f"undo --before 5 /etc/pve/{VM}"]
 
 
+def test_a_disk_that_was_switched_to_a_copy_does_not_return_from_the_backup():
+    history = {100: after_two_accidents(VM, vm(scsi0=SECOND), "onboot: 1\n")}
+    files, plan = restored({}, {VM: vm()}, "100", guests=history, volumes=[DISK, SECOND])
+    assert (VM in files, advised(plan)) == (False, [f"undo --before 5 /etc/pve/{VM}"])
+
+
 def test_a_disk_that_was_deleted_does_not_make_a_revision_a_remnant():
     last = vm(sata0="tank:vm-100-disk-2")
     history = {100: after_two_accidents(VM, last + f"unused0: {SECOND}\n", last)}
