@@ -15,6 +15,13 @@ def recordings():
     return json.loads(lzma.decompress(SAMPLE.read_bytes()))
 
 
+def _without_keys(recording):
+    """Leave out the host's keys and certificates, which do not belong in a repository."""
+    for step in recording["steps"]:
+        step["changes"] = [each for each in step["changes"] if "-----BEGIN" not in (each[1] or "")]
+    return recording
+
+
 if __name__ == "__main__":
-    chosen = [json.loads(Path(name).read_text()) for name in sys.argv[1:]]
+    chosen = [_without_keys(json.loads(Path(name).read_text())) for name in sys.argv[1:]]
     SAMPLE.write_bytes(lzma.compress(json.dumps(chosen).encode()))

@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from tests.oracle import judge, report, runs, sample
+from tests.oracle import judge, report, runs, sample, verdicts
 
 pytestmark = pytest.mark.needs("root", "namespaces", "fuse")
 
@@ -33,11 +33,12 @@ def test_no_repair_does_harm_or_reports_a_false_success(facts_from, tmp_path):
     runs.run(setup_for(facts_from), list(recordings), tmp_path, folder)
 
     results = [
-        judge.judged(recording, json.loads((folder / f"{seed}.json").read_text()))
+        verdicts.judged(recording, json.loads((folder / f"{seed}.json").read_text()))
         for seed, recording in recordings.items()
     ]
-    failed = [result for result in results if result["verdict"] in judge.FAILURES]
+    failed = [result for result in results if verdicts.has_failed(result)]
     stories = [report.story(recordings[result["seed"]], result) for result in failed]
     assert not failed, "\n\n".join(stories)
+    results = [result for result in results if result["verdict"] != judge.NO_DAMAGE]
     repaired = [result for result in results if result["verdict"] in judge.SUCCESSES]
     assert len(repaired) >= REPAIRED_AT_LEAST[facts_from] * len(results), report.totals(results)
