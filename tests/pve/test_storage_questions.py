@@ -92,5 +92,5 @@ def test_a_whole_host_is_checked_while_its_daemon_is_down(start):
     said = run("node1", f"{RESTORE} --last-node")
     print(said)
     assert f"volumes that were deleted: guest 100 ({VOLUME})" in said
-    assert "Proxmox VE would not accept guest 100 (line 1" in said
+    assert "Proxmox VE warns about guest 100 (line 1" in said
     assert "not checked" not in said
