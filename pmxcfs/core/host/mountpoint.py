@@ -77,7 +77,8 @@ def detach(mountpoint: Path) -> None:
     """
     if _libc.umount2(os.fsencode(mountpoint), _MNT_DETACH):
         reason = os.strerror(ctypes.get_errno())
-        raise MountError(f"cannot unmount {mountpoint}: {reason}")
+        if mount_on(mountpoint) is not None:  # at a shutdown, systemd may have been quicker
+            raise MountError(f"cannot unmount {mountpoint}: {reason}")
 
 
 def is_dead(mountpoint: Path) -> bool:

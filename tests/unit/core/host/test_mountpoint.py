@@ -1,4 +1,4 @@
-"""Files below the mount point are moved away at a start, also to another file system."""
+"""Unmounting, and the files below the mount point, which a start moves away."""
 
 import os
 import subprocess
@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from pmxcfs.core.host.mountpoint import move_hidden_files
+from pmxcfs.core.host.mountpoint import detach, move_hidden_files
 
 
 @pytest.fixture(params=["same file system", "another file system"])
@@ -52,7 +52,7 @@ def test_later_writes_to_an_open_file_are_not_lost(below, state):
 @pytest.mark.needs("root")
 def test_an_open_file_of_another_user_is_not_lost_without_the_right_to_leases(below, state):
     program = (
-        "import pathlib, sys; from pmxcfs.core.host.mountpoint import move_hidden_files; "
+        "import pathlib, sys; from pmxcfs.core.host.mountpoint import detach, move_hidden_files; "
         "move_hidden_files(*map(pathlib.Path, sys.argv[1:]))"
     )
     python = ["setpriv", "--bounding-set=-lease", "--inh-caps=-lease", sys.executable]
@@ -62,3 +62,7 @@ def test_an_open_file_of_another_user_is_not_lost_without_the_right_to_leases(be
         file.write(b"after")
     move_hidden_files(below, Path("/etc/pve"), state)
     assert "after" in [path.read_text() for path in state.glob("*/open")]
+
+
+def test_unmounting_succeeds_if_another_program_was_quicker(tmp_path):
+    assert detach(tmp_path) is None
