@@ -33,7 +33,7 @@ log = get_logger("main")
 
 OPTIONS = ("allow_other", "default_permissions", "fsname=/dev/fuse")
 
-INTERFACE = 17
+INTERFACE = 18
 """The version of the C interface, as in ``session.c``. Increment both if a signature changes."""
 
 MOUNT_PROGRAM = Path("/bin/mount")

@@ -8,7 +8,7 @@
 #include <string.h>
 #include <time.h>
 
-enum { PMXCFS_INTERFACE = 17 };  /* see mount.py */
+enum { PMXCFS_INTERFACE = 18 };  /* see mount.py */
 
 /* Choose the reply to INIT. The defaults differ between versions of libfuse, so none is used.
    A test compares all its bytes, with libfuse 3.14 and 3.17. None of this needs fusectl.
