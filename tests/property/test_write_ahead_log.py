@@ -207,11 +207,11 @@ def test_rare_steps_lose_no_transaction_and_damage_no_backup(steps):
 def test_log_of_an_earlier_release_is_applied_after_an_interrupted_stop(monkeypatch):
     """Up to 0.4.0, a transaction stored the previous mark instead of the file's."""
 
-    def marking(self, mark):
-        if mark is not None:
-            yield f"PRAGMA application_id = {mark and self.mark}; PRAGMA user_version = {mark}", ()
+    def store_mark(self, mark):
+        marks = f"PRAGMA application_id = {mark and self.mark}; PRAGMA user_version = {mark}"
+        self.connection.execute(marks)
 
-    monkeypatch.setattr(Database, "_marking", marking)
+    monkeypatch.setattr(Database, "_store_mark", store_mark)
     play(["change", "kill_during_stop", "begin_reading", "change"], Random(1))
 
 
