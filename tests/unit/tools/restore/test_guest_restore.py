@@ -500,6 +500,7 @@ def test_the_plan_does_not_say_that_a_revision_drops_its_own_volume():
     [
         (SNAPSHOT, ["qmdelsnapshot", "qmsnapshot"], True),
         ("", ["qmsnapshot"], True),
+        ("", ["qmdelsnapshot", "qmsnapshot"], True),
         ("", ["resize"], True),
         ("", ["qmsnapshot", "qmdelsnapshot"], False),
         (SNAPSHOT, ["qmstart", "vzdump"], False),
