@@ -3,6 +3,9 @@
 A fault can make any check fail, for example by unmounting /etc/pve under it. So a round only
 counts if its node was fit for the check before it, and a failure only if the node is unchanged
 after it.
+
+A pipeline hides the failure of its first commands, as for a mistyped path, and only stderr tells.
+A fault can make a correct command complain too, but not in every round: the last has no fault.
 """
 
 import inspect
@@ -118,6 +121,8 @@ class _Tally:
     skipped: int = 0
     failures: list[Violation] = field(default_factory=list)
     unfinished: set[str] = field(default_factory=set)  # the nodes that still owe the last round
+    has_passed_quietly: bool = False  # a command has exited with 0, and nothing on stderr
+    complaint: str = ""  # the last output on stderr of a command that has exited with 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -176,6 +181,14 @@ class Checker:
         for thread in self._threads:
             thread.join(max(0.0, deadline_s - time.monotonic()))
         self.abort()
+        for name, tally in self._tallies.items():
+            is_violated = any(not each.is_inconclusive for each in tally.failures)
+            if tally.complaint and not (tally.has_passed_quietly or is_violated):
+                text = (
+                    f'The check "{name}" wrote to stderr in every round, so it may have examined '
+                    f"nothing: {tally.complaint}\nIf that is harmless, redirect it with 2>&1."
+                )
+                tally.failures.append(Violation(name, self._now_s(), text))
 
     def results(self) -> Iterator[InvariantResult]:
         """Yield the number of rounds of each check."""
@@ -251,10 +264,16 @@ class Checker:
             return _Failure(str(said), is_timeout=True)
         except BaseException as error:  # pytest's failures are no Exception
             return _Failure(_describe(error))
-        if done.exit_status in (0, CANNOT_TELL):
-            return None if done else _SKIPPED
-        output = (done.stdout + done.stderr).decode(errors="replace").strip().splitlines()
-        return _Failure("\n".join(output[-SAID_LINES_MAX:]) or f"exit status {done.exit_status}")
+        if done.exit_status == CANNOT_TELL:
+            return _SKIPPED
+        if not done:
+            return _Failure(_tail(done.stdout + done.stderr) or f"exit status {done.exit_status}")
+        tally = self._tallies[check.name]
+        if complaint := _tail(done.stderr):
+            tally.complaint = complaint[:SAID_CHARACTERS_MAX]
+        else:
+            tally.has_passed_quietly = True
+        return None
 
     def _count(self, check: Check, node: str, failure: _Failure | None) -> None:
         tally = self._tallies[check.name]
@@ -276,6 +295,10 @@ class Checker:
                 )
                 if len(tally.failures) == 1:
                     self._on_failure(tally.failures[0])
+
+
+def _tail(output: bytes) -> str:
+    return "\n".join(output.decode(errors="replace").strip().splitlines()[-SAID_LINES_MAX:])
 
 
 def _call_function(test: Callable[[Lab, str], object], lab: Lab, node: str) -> None:
