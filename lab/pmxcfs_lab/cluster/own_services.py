@@ -167,9 +167,8 @@ def launch(provider: Provider, node: str, service: OwnService, argv: Sequence[st
         node, "env", *variables, "sh", "-c", PREPARE, "sh", service.directory, argv[0]
     )
     if not done:
-        advice = 'Pass each argument separately. For a shell command line, pass "sh", "-c", LINE.'
         reason = done.stderr.decode(errors="replace").strip()
-        raise LabError(f"{node} {reason}.", advice if " " in argv[0] else "")
+        raise LabError(f"{node} {reason}.", _advice_on(argv[0], service.directory))
     pairs = (os.fsdecode(pair).partition("=") for pair in done.stdout.split(b"\0") if pair)
     definition = programs.Definition(
         service.name,
@@ -182,6 +181,14 @@ def launch(provider: Provider, node: str, service: OwnService, argv: Sequence[st
     )
     expect_programs(provider)
     _ask(provider, node, "define", **asdict(definition))
+
+
+def _advice_on(program: str, directory: str) -> str:
+    if " " in program:
+        return 'Pass each argument separately. For a shell command line, pass "sh", "-c", LINE.'
+    if "/" in program and not program.startswith("/"):
+        return f"It runs in {directory}. Choose its folder with --directory or `directory=`."
+    return ""
 
 
 def choose(provider: Provider, node: str, services: object) -> Choice:

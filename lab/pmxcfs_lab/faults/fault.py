@@ -154,7 +154,10 @@ class Fault:
         if values["node"] == ALL_NODES and not hasattr(self, "origin"):
             return "The field `node` takes one node, not all."
         unknown = set(map(plan.resolve, nodes_in(values))) - set(plan.names)
-        return f"There is no {min(unknown)} in this lab." if unknown else None
+        nodes = ", ".join(plan.names)
+        return (
+            f"There is no {min(unknown)} in this lab. Its nodes are {nodes}." if unknown else None
+        )
 
     def inject(self, lab: Cluster) -> None:
         """Inject this fault into the lab. The fault lasts until `heal` is called."""

@@ -73,6 +73,8 @@ def test_mistakes_are_named(cluster):
     for mistake, message in (
         (lambda: cluster.fault("kill", node=1, service="agnet"), 'Did you mean "agent"'),
         (lambda: cluster.kill(1, "pmxfs"), 'Did you mean "pmxcfs"'),
+        (lambda: cluster.spawn(1, "./agent"), "(?s)It runs in /. .*--directory"),
+        (lambda: cluster.fault("isolate", node="pve3"), "no pve3 in this lab. Its nodes are node1"),
         (lambda: cluster.spawn(1, "sleep 5"), 'node1 has no program "sleep 5"'),
         (lambda: cluster.spawn(1, "true", directory="/none"), "node1 has no folder /none"),
         (lambda: cluster.spawn(1, "true", name="agent"), "already has a service"),
