@@ -46,6 +46,9 @@ Error = Literal[
 ]
 Count = Annotated[int, Meta(ge=0, le=1_000_000)]
 
+STALE_MARK = "priv/.lab-stale-"
+"""With a lock's name, the folder that exists until that expired lock is freed."""
+
 ABANDON = """
 test -e /etc/pve/.version || { echo /etc/pve is not mounted >&2; exit 1; }
 mkdir -p "$1" "$2" && taken=$(stat -c %Y "$1") || exit
@@ -261,7 +264,7 @@ class StaleLock(Fault):
 
     @property
     def _paths(self) -> tuple[str, str]:
-        return f"/etc/pve/priv/lock/{self.lock}", f"/etc/pve/priv/.lab-stale-{self.lock}"
+        return f"/etc/pve/priv/lock/{self.lock}", f"/etc/pve/{STALE_MARK}{self.lock}"
 
 
 def _add(lab: Cluster, node: str, **rule: Any) -> None:  # noqa: ANN401  # the fields of a `Rule`

@@ -14,23 +14,22 @@ import tarfile
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
-from dataclasses import replace
 from pathlib import Path
 
-from pmxcfs.core.history.db_reader import READ_ERRORS, History, Revision
+from pmxcfs.core.history.db_reader import READ_ERRORS, History
 from pmxcfs.core.pve.secrets import is_private_file, without_secrets
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import PATIENCE
+from pmxcfs_lab.faults.calls import STALE_MARK
 from pmxcfs_lab.plan import Plan
 from pmxcfs_lab.provider import Provider, on_all
+from pmxcfs_lab.runs.revisions import Step, steps_of
 from pmxcfs_lab.runs.run_format import CHANGES_MAX, LAST_CHANGE, Change
 
 COPIED_WITHIN_S = 10.0 * PATIENCE
 COMPARED_BYTES_MAX = 65536
 SUMMARY_CHARACTERS_MAX = 100
-
-SAME_MOMENT_S = 0.05
-"""Nodes apply one change at slightly different times. Within this, the tree's version decides."""
+PRIVATE = "(private)"
 
 FLUSH = """
 import _socket
@@ -66,28 +65,25 @@ def read_changes(
     with ExitStack() as stack:
         scratch = stack.enter_context(_scratch_folder(provider))
         paths = on_all(plan.names, lambda node: _copy(provider, node, "history.db", scratch))
-        found: dict[tuple[object, ...], tuple[Revision, History]] = {}
-        has_history = False
+        histories, revisions, secrets = [], [], set()
         for path in filter(None, paths.values()):
             with suppress(*READ_ERRORS):  # the daemon has written to it while it was copied
                 history = stack.enter_context(closing(History(path)))
-                for one in history.revisions(since_ms=int(since_unix_s * 1000)):
-                    key = (one.writer, one.version, one.action, one.path)
-                    if not one.is_sync and (key not in found or not found[key][0].author.program):
-                        found[key] = (one, history)
-                has_history = True
-        if not has_history:
+                revisions += history.revisions(since_ms=int(since_unix_s * 1000))
+                secrets |= {one.digest for one in history.revisions(b"priv")}
+                histories.append(history)
+        if not histories:
             changes = [each for each in read_last_changes(provider) if each.t <= until_unix_s]
             return [each for each in changes if is_wanted(each.path)][-CHANGES_MAX:]
+        recent = [one for one in revisions if one.time_ms / 1000 >= since_unix_s]
         chosen = [
-            (one, history)
-            for one, history in found.values()
-            if since_unix_s <= one.time_ms / 1000 <= until_unix_s
-            and one.action != "missed"
-            and is_wanted(_printable(one.target or one.path))
+            step
+            for step in steps_of(recent, secrets)
+            if step.revision.time_ms / 1000 <= until_unix_s
+            and not step.revision.path.startswith(STALE_MARK.encode())
+            and is_wanted(_printable(step.revision.target or step.revision.path))
         ]
-        ordered = _in_order(chosen)[-CHANGES_MAX:]
-        return [_change_of(plan, one, history) for one, history in ordered]
+        return [_change_of(plan, step, histories) for step in chosen[-CHANGES_MAX:]]
 
 
 def _copy(provider: Provider, node: str, name: str, scratch: Path) -> Path | None:
@@ -130,49 +126,41 @@ def _last_changes(provider: Provider, since_unix_s: float, scratch: Path) -> lis
             with suppress(sqlite3.Error), closing(sqlite3.connect(path)) as connection:
                 connection.text_factory = _printable
                 rows = connection.execute(LAST_CHANGES, (int(since_unix_s),)).fetchall()
-                return [  # an mtime has whole seconds
-                    Change(max(mtime, since_unix_s), _name_of(plan, writer), "", LAST_CHANGE, name)
+                return [
+                    Change(mtime, _name_of(plan, writer), "", LAST_CHANGE, name)
                     for mtime, writer, name in rows
                 ]
     return []
 
 
-def _in_order(rows: Sequence[tuple[Revision, History]]) -> list[tuple[Revision, History]]:
-    """Sort by time, and by version where the times are too close to tell."""
-    groups: list[list[tuple[Revision, History]]] = []
-    for row in sorted(rows, key=lambda row: row[0].time_ms):
-        if groups and row[0].time_ms - groups[-1][-1][0].time_ms < 1000 * SAME_MOMENT_S:
-            groups[-1].append(row)
-        else:
-            groups.append([row])
-    ordered = []
-    for group in groups:
-        by_version = sorted(group, key=lambda row: (row[0].version, row[0].action == "rename"))
-        for (timed, _), (one, history) in zip(group, by_version, strict=True):
-            ordered.append((one._replace(time_ms=timed.time_ms), history))
-    return ordered
-
-
-def _change_of(plan: Plan, one: Revision, history: History) -> Change:
-    program = _printable(os.fsencode(one.author.program or ""))
-    change = Change(
-        one.time_ms / 1000, _name_of(plan, one.writer), program, one.action, _printable(one.path)
-    )
+def _change_of(plan: Plan, step: Step, histories: Sequence[History]) -> Change:
+    one = step.revision
+    words = []
     if one.target is not None:
-        return replace(change, summary=f"to {_printable(one.target)}")
-    if one.action not in ("create", "write"):
-        return change
-    with suppress(*READ_ERRORS):
-        old = history.content(one.replaced) if one.replaced else b""
-        new = history.content(one.digest)
-        return replace(change, summary=summarise(one.path, old, new))
-    return change
+        words.append(f"to {_printable(one.target)}{', which it replaces' if one.replaced else ''}")
+    if one.action in ("create", "write") or (one.target is not None and one.replaced):
+        old = _content(one.replaced, histories) if one.replaced else b""
+        new = _content(one.digest, histories)
+        words.append(
+            PRIVATE if step.file.is_private else summarise(one.target or one.path, old, new)
+        )
+    node, program = _name_of(plan, one.writer), _printable(os.fsencode(one.author.program or ""))
+    summary = ": ".join(filter(None, words))
+    return Change(one.time_ms / 1000, node, program, one.action, _printable(one.path), summary)
+
+
+def _content(digest: bytes | None, histories: Sequence[History]) -> bytes | None:
+    for history in histories:
+        with suppress(*READ_ERRORS):
+            if (content := history.content(digest)) is not None:
+                return content
+    return None
 
 
 def summarise(path: bytes, old: bytes | None, new: bytes | None) -> str:
     """Return the difference of two contents in one line, without secrets. None is unknown."""
     if is_private_file(path, old or b"") or is_private_file(path, new or b""):
-        return "(private)"
+        return PRIVATE
     if old is None or new is None:
         return ""
     if old == new:

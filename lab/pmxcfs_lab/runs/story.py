@@ -12,7 +12,10 @@ from pmxcfs_lab.runs.run_format import HIT, LAST_CHANGE, Change, Violation
 CHANGES_SHOWN_MAX = 30
 VIOLATION_CHARACTERS_MAX = 160
 
-NO_HISTORY = "No node keeps a history, so only the last change of each file is known."
+NO_HISTORY = (
+    "No node keeps a history, so only the last change of each file is known, and its time only to "
+    "the second. These changes are listed last, since their order among the faults is unknown."
+)
 
 FAULT, VIOLATION, CHANGE = "fault", "violation", "change"
 
@@ -62,9 +65,10 @@ def tell(
     remarks = []
     if len(shown) < len(changes):
         remarks.append(f"{len(changes) - len(shown)} earlier or unrelated changes are left out.")
+    moments = [Moment(each.t, CHANGE, each.text, each.node, each.program) for each in shown]
     if any(each.action == LAST_CHANGE for each in shown):
         remarks.append(NO_HISTORY)
-    moments = [Moment(each.t, CHANGE, each.text, each.node, each.program) for each in shown]
+        return Story([*sorted(events, key=lambda each: each.t), *moments], " ".join(remarks))
     return Story(sorted([*moments, *events], key=lambda each: each.t), " ".join(remarks))
 
 

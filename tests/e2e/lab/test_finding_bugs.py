@@ -37,6 +37,13 @@ def test_lost_update(pmxcfs_cluster):
     pmxcfs_cluster.run(1, "sh", "-c", "sleep 0.5; test ! -e /etc/pve/done; mkdir /etc/pve/priv")
     pmxcfs_cluster.write(1, "/etc/pve/priv/token", "hunter2-" + "password")
     pmxcfs_cluster.write(1, "/etc/pve/agent.cfg", "password: hunter2-" + "password")
+    draft = "cd /etc/pve; echo me $0$1 >a.tmp; sleep 0.1; echo more >>a.tmp; mv a.tmp priv/a"
+    pmxcfs_cluster.run(1, "sh", "-c", draft, "hunter2-", "password")
+    save = "cd /etc/pve; echo $0 >draft$$; sleep 0.1; mv draft$$ table"
+    for row in ("7001 b", "7001 a"):
+        pmxcfs_cluster.run(1, "sh", "-c", save, row)
+    with pmxcfs_cluster.fault("stale_lock", lock="table"):
+        pass
     pmxcfs_cluster.run(1, "tee", "/etc/pve/counter", stdin="4")
     pmxcfs_cluster.run(1, "tee", "/etc/pve/counter", stdin="5")
     with pmxcfs_cluster.fault("hang", node=2, service="agent"):
@@ -97,6 +104,12 @@ def test_a_failure_shows_the_changes_with_their_authors_and_the_faults_between_t
     assert " crash" not in report.partition("What happened:")[2].partition("The logs are")[0]
 
 
+def test_a_save_through_a_temporary_file_is_one_line(project):
+    lines = [line for line in project[1].splitlines() if re.match(r"[\d:.]+ +node1 .*table", line)]
+    assert len(lines) == 2, lines
+    assert lines[1].endswith("write table: 7001 b -> 7001 a")
+
+
 def test_the_evidence_and_the_report_have_no_secret(project):
     folder, said = project
     assert "priv/token" in said
@@ -108,7 +121,8 @@ RACE = """
 n=$(cat /etc/pve/counter) && sleep 0.2 && echo $((n + 1)) >/etc/pve/counter.$$ &&
     mv /etc/pve/counter.$$ /etc/pve/counter && echo "$n" >>/etc/pve/given-$(hostname)
 """
-UNIQUE = "! sort /etc/pve/given-* | uniq -d | sed 's/$/ from the counter was given twice/' | grep ."
+UNIQUE = """all=$(sort /etc/pve/given-*) &&
+    ! echo "$all" | uniq -d | sed 's/$/ from the counter was given twice/' | grep ."""
 FILES = {"counter": "1\n", "given-none": "", "priv/token": SECRET}
 
 
@@ -144,20 +158,28 @@ def test_without_a_history_the_report_has_the_last_changes_before_the_violation(
     done = run(
         tmp_path, *options, nodes=1, services=services, daemon="--history 0", seconds=3, traffic=[]
     )
-    assert_in_order(done.stdout, "No node keeps a history", "node1 +last change of beat", "!!! The")
+    assert_in_order(done.stdout, "No node keeps a history", "!!! The", "node1 +last change of beat")
     assert_no_secret(tmp_path / "run")
 
 
-def test_a_command_that_fails_without_a_fault_and_an_exit_are_violations(tmp_path):
+def test_a_command_that_fails_without_a_fault_an_exit_and_a_blind_check_are_violations(tmp_path):
     line = "if [ -e /etc/pve/odd ]; then rm /etc/pve/odd; else touch /etc/pve/odd; false; fi"
     (tmp_path / "odd.sh").write_text(line)
     traffic = [
         {"kind": "command", "line": "sh odd.sh", "every_s": 0.1},
         {"kind": "command", "line": line.replace("odd", "may"), "name": "may", "may_fail": True},
     ]
-    done = run(tmp_path, nodes=1, services={"agent": "sleep 2"}, seconds=3, traffic=traffic)
+    checks = {
+        "blind": "! sort /etc/pve/mistyped-* | uniq -d | grep .",
+        "warns-once": "test -e /run/warned || { touch /run/warned; echo not yet >&2; }",
+    }
+    services = {"agent": "sleep 2"}
+    done = run(tmp_path, nodes=1, services=services, seconds=3, traffic=traffic, checks=checks)
     assert done.returncode == 3, done.stdout + done.stderr
     texts = sorted(each.text for each in read_run(tmp_path / "run").violations)
+    [blind] = [each for each in texts if each.startswith("The check")]
+    assert_in_order(blind, '"blind" wrote to stderr in every round', "sort: .*mistyped")
+    texts.remove(blind)
     assert len(texts) == 2
     assert "of the client command-node1 failed while there was no fault" in texts[0]
     assert 'node1: "agent" exited with status 0' in texts[1]
