@@ -88,6 +88,19 @@ ShowSecrets = Annotated[
 ]
 """The option takes effect by itself, so a command need not pass it on."""
 
+ShowPrivate = Annotated[
+    bool,
+    typer.Option(
+        "--show-secrets",
+        callback=_note_option,
+        help=(
+            "Print a private file too, such as a key. Other files are never masked: their "
+            "passwords and tokens are printed even without this option."
+        ),
+    ),
+]
+"""The same option, for a command that prints a file unchanged or not at all."""
+
 
 def print_table(table: Table) -> None:
     """Print a table without trailing blanks."""

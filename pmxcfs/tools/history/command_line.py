@@ -18,6 +18,7 @@ from pmxcfs.core.pve.secrets import is_private_file
 from pmxcfs.core.terminal.output import (
     AsJson,
     MountPoint,
+    ShowPrivate,
     ShowSecrets,
     StateDir,
     notes,
@@ -243,7 +244,7 @@ def show(
     ] = None,
     state_dir: StateDir = STATE_DIR,
     mountpoint: MountPoint = MOUNTPOINT,
-    _show_secrets: ShowSecrets = False,
+    _show_secrets: ShowPrivate = False,
 ) -> None:
     """Print a version of a guest's configuration, an entry or a file.
 
