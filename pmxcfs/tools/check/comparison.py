@@ -138,6 +138,7 @@ class Context:
         unnamed: the guests that the operator has not named. They may have been removed on purpose.
         is_newer: whether the plan's content was written after the present one, as in a merge. What
             it drops or adds has then happened, unless a storage shows otherwise.
+        public_key: as in ``present.Evidence``, for the check of what a plan leaves damaged.
     """
 
     inventory: Inventory = field(default_factory=Inventory)
@@ -154,6 +155,7 @@ class Context:
     planned: Inventory = field(default_factory=Inventory)
     inventory_of: Callable[[bytes], Inventory] | None = None
     is_out_of_reach: Callable[[str], bool] = lambda _node: False
+    public_key: Callable[[bytes], bytes | None] = lambda _text: None
 
 
 Ask = Callable[[Files, Files], Context]

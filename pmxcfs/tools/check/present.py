@@ -83,7 +83,7 @@ class Harm(Enum):
     )
     RULES_CONFLICT = "{subject} shares a guest with the rule {other}, so Proxmox VE ignores both"
     SUBNET_UNRECORDED = "{subject} has no record in {other}, so guests get no address"
-    USERS_MISSING = "{subject} has lost all users that have a password"
+    USERS_MISSING = "{subject} has lost {details}"
     STALE_LOCK = "{subject} has the lock '{details}', but no task is running for it"
     KEY_MISSING = "{subject} is missing or empty"
     KEY_UNREADABLE = "{subject} is not a valid key or certificate"
@@ -172,7 +172,11 @@ class PresentTree:
 
     @cached_property
     def _damage(self) -> list[Damage]:
-        invalid = [*self._invalid(self.files)]
+        return self._with_causes(
+            [*self._invalid(self.files)], *self._of_units({}), *self._of_keys()
+        )
+
+    def _with_causes(self, invalid: list[Damage], *others: Damage) -> list[Damage]:
         unreadable = {each.unit for each in invalid}
 
         def widened(cause: Unit) -> Unit:
@@ -182,13 +186,26 @@ class PresentTree:
                 return cause.path if is_empty or cause.path in unreadable else cause
             return cause
 
-        others = (*self._of_units({}), *self._of_keys())
         return [*invalid, *(x._replace(causes=tuple(map(widened, x.causes))) for x in others)]
 
     def damage_in(self, paths: Collection[bytes]) -> list[Damage]:
-        """Return the damage of the units in some files. That is faster if they are few."""
+        """Return the damage that some files have or may cause. That is faster if they are few."""
         others = {path: text for path, text in self.files.items() if path not in paths}
-        return [*self._invalid({path: self.files[path] for path in paths}), *self._of_units(others)]
+        invalid = [*self._invalid({x: self.files[x] for x in paths if x in self.files})]
+        found = [*self._of_units(others), *self._of_keys(paths)]
+        if others and not {CLUSTER_FIREWALL, *DEFINED_IN.values()}.isdisjoint(paths):
+            unasked = PresentTree(self.files, Evidence(Context(members=self._context.members)))
+            found += (x for x in unasked._of_units({}) if self.path_of(x.unit) not in paths)
+        return [
+            each
+            for each in dict.fromkeys(self._with_causes(invalid, *found))
+            if any(self.path_of(unit) in paths for unit in (each.unit, *each.causes))
+        ]
+
+    def unusable_keys(self, paths: Collection[bytes]) -> set[Unit]:
+        """Return those of some files that should be a key or a certificate, and are none."""
+        damage = (each for each in self._of_keys(paths) if each.harm is not Harm.KEY_MISMATCH)
+        return {each.unit for each in damage if each.is_certain and each.unit in paths}
 
     def is_repaired_by(self, damage: Damage, cause: Unit, path: bytes, text: bytes) -> bool:
         """Whether another version of a cause, which it had at this path, ends a damage."""
@@ -211,10 +228,10 @@ class PresentTree:
             remaining = [*tree._invalid({x: files[x] for x in paths})]
         else:
             others = {path: text for path, text in files.items() if path not in paths}
-            remaining = [*tree._of_units(others), *tree._of_keys()]
-        new = [each for each in remaining if each.decision not in self._decisions]
+            remaining = [*tree._of_units(others), *tree._of_keys(paths)]
+        new = (x for x in remaining if x.unit == cause and x.decision not in self._decisions)
         # What was unreadable or empty may have hidden other damage. A guest's disk hides none.
-        is_worse = damage.harm in _OF_DISKS and any(each.unit == cause for each in new)
+        is_worse = damage.harm in _OF_DISKS and any(new)
         return not is_worse and not any(_is_unrepaired(damage, cause, each) for each in remaining)
 
     def text_of(self, unit: Unit) -> bytes | None:
@@ -313,16 +330,20 @@ class PresentTree:
         for subject, own in findings.items():
             if isinstance(subject, EntryName):
                 yield from self._of_entry(subject, own)
-        passwords = self._tree.entries(_PASSWORDS).keys()
-        if passwords and passwords.isdisjoint(self._users()):
-            yield Damage.of(USERS, Harm.USERS_MISSING)
+        yield from self._of_users()
         for path, name in unresolved_in_firewalls(self.files):
             lack = [f"{printable(name)} is not defined"]
             causes = tuple(dict.fromkeys((CLUSTER_FIREWALL, path)))
             yield Damage.of(path, Harm.REFERENCE_BROKEN, lack, causes, is_certain=False)
 
-    def _users(self) -> Iterator[bytes]:
-        return (name.removeprefix(b"user:") for name in self._tree.entries(USERS))
+    def _of_users(self) -> Iterator[Damage]:
+        """Once Proxmox VE has written user.cfg, it never removes that file, nor root from it."""
+        users = {name for name in self._tree.entries(USERS) if b":" not in name}
+        passwords = self._tree.entries(_PASSWORDS).keys()
+        if passwords and passwords.isdisjoint(users):
+            yield Damage.of(USERS, Harm.USERS_MISSING, ["all users that have a password"])
+        elif not users and self._context.inventory.has_proxmox:
+            yield Damage.of(USERS, Harm.USERS_MISSING, ["all users"], is_certain=False)
 
     def _of_guest(self, vmid: int, findings: list[Decision]) -> Iterator[Damage]:
         path = self._tree.places[vmid]
@@ -437,19 +458,25 @@ class PresentTree:
 
     # Keys
 
-    def _of_keys(self) -> Iterator[Damage]:
+    def _of_keys(self, paths: Collection[bytes] | None = None) -> Iterator[Damage]:
+        """Reading a key starts a program, so pairs outside ``paths`` are skipped."""
+
+        def of_pair(key: bytes, public: bytes, is_required: bool) -> Iterable[Damage]:
+            is_asked = paths is None or key in paths or public in paths
+            return self._of_pair(key, public, is_required) if is_asked else ()
+
         is_set_up = ROOT_CERTIFICATE in self.files or ROOT_KEY in self.files
-        yield from self._of_pair(ROOT_KEY, ROOT_CERTIFICATE, is_required=False)
-        yield from self._of_pair(*TICKET_KEY, is_required=False)
+        yield from of_pair(ROOT_KEY, ROOT_CERTIFICATE, is_required=False)
+        yield from of_pair(*TICKET_KEY, is_required=False)
         if is_set_up and not self.files.get(WEB_KEY):
             yield Damage.of(WEB_KEY, Harm.KEY_MISSING, is_certain=WEB_KEY in self.files)
         for node in sorted(self._context.members):
             stem = b"nodes/%b/" % node.encode()
             is_required = is_set_up and node == self._context.inventory.node
-            yield from self._of_pair(stem + b"pve-ssl.key", stem + b"pve-ssl.pem", is_required)
+            yield from of_pair(stem + b"pve-ssl.key", stem + b"pve-ssl.pem", is_required)
             custom = (stem + b"pveproxy-ssl.key", stem + b"pveproxy-ssl.pem")
             if all(each in self.files for each in custom):  # one alone is not used
-                yield from self._of_pair(*custom, is_required=False)
+                yield from of_pair(*custom, is_required=False)
         for name, storage in self._tree.sections(STORAGES).items():
             suffixes = [b"pw"] if storage.type == b"pbs" else []
             suffixes += [b"enc"] if suffixes and storage.values("encryption-key") else []

@@ -176,9 +176,13 @@ class Reason(Enum):
         "history has: {subjects}"
     )
     BACKUP_HAS_DAMAGE = (
-        "damaged, and the backup has the same version: {subjects}. pmxcfs-ctl explain describes "
-        "the damage, and pmxcfs-ctl backup --list shows older backups"
+        "damaged in the backup: {subjects}. pmxcfs-ctl explain describes what is wrong now, and "
+        "pmxcfs-ctl backup --list shows other backups"
     )
+    DAMAGED_AFTERWARDS = (
+        "these do not work afterwards: {subjects}. pmxcfs-ctl explain describes the damage"
+    )
+    STILL_MISSING = "no usable version was found, so these are still missing: {subjects}"
     NOTHING_TO_MIX = "--only needs a present version, and there is none of {subjects}"
     NOT_IN_BACKUP = "the backup has no version of {subjects}"
     NO_SUCH_KEY = "neither the present files nor the backup's have the key {subjects}"

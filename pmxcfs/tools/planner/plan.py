@@ -71,6 +71,7 @@ class Consent(NamedTuple):
         undo_before: for an ``undo`` that a restore advises, its revision.
         topic: keeps commands apart that have the same options, so that whoever pastes the line for
             a lost user does not get an old key too.
+        backup: another archive to restore from.
     """
 
     is_exact: bool = False
@@ -78,6 +79,7 @@ class Consent(NamedTuple):
     keys: tuple[str, ...] = ()
     undo_before: int = 0
     topic: bytes = b""
+    backup: str = ""
 
 
 class NextStep(NamedTuple):

@@ -114,6 +114,8 @@ class Remedy(Enum):
     REMOVE = "to remove {it}"
     INCLUDE = "to include {it}"
     RESTORE_INTACT = "to restore the last intact revision"
+    REPAIR = "to repair it afterwards"
+    FIND_REPAIR = "to look for a repair afterwards"
     RESTORE_NEAREST = "to restore the nearest known state (which may be only partly written)"
     RESTORE_ON_PRESENT_NODE = "to restore the guest's configuration on its current node"
     PRINT_FOR_FREE_VMID = "to print the old configuration, which you can save under a free VMID"

@@ -2,9 +2,11 @@
 
 import os
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from pmxcfs.core.errors import CommandError, StorageError
 from pmxcfs.core.history.author_lookup import RESTORE_NAME
 from pmxcfs.core.options import MOUNTPOINT, RUN_DIR, host_name
 from pmxcfs.core.pve.files import STORAGES
@@ -13,18 +15,18 @@ from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools.check import Context
 from pmxcfs.tools.executor.dialogue import Dialogue
 from pmxcfs.tools.executor.run import Job
-from pmxcfs.tools.planner.plan import Files, Plan, Snapshot, members_of, places_of
+from pmxcfs.tools.planner.plan import Files, NextStep, Plan, Snapshot, members_of, places_of
 from pmxcfs.tools.restore import guards, observing, saved_file
 from pmxcfs.tools.restore.arguments import selection_of
 from pmxcfs.tools.restore.host_restore import question
 from pmxcfs.tools.restore.procedure import WhileRunning, Wording, carry_out, keep_restore_point
 from pmxcfs.tools.restore.proposals.evidence import LastChange, Observed
 from pmxcfs.tools.restore.proposals.from_backup import plan_rollback
-from pmxcfs.tools.restore.proposals.installations import Source, check_same_cluster
+from pmxcfs.tools.restore.proposals.installations import Source, ThisHost, check_same_cluster
 from pmxcfs.tools.system.check_facts import CheckFacts
 from pmxcfs.tools.system.client import status_of
 from pmxcfs.tools.system.mount import Mount
-from pmxcfs.tools.wording.text import advice_after_restore, next_commands
+from pmxcfs.tools.wording.text import advice_after_restore, argument_of, next_commands
 
 
 def roll_back_to_file(
@@ -78,6 +80,8 @@ def roll_back(
             context = context or _ask_proxmox(here.snapshot.files, source, observed)
             if planned is None or planned[:2] != (here.snapshot, observed):
                 plan = plan_rollback(here.snapshot, source.snapshot, observed, selection, context)
+                result = replace(here, snapshot=here.snapshot.after(plan.changes))
+                plan.next_steps = [_confirmed(x, result, mount) for x in plan.next_steps]
                 planned = (here.snapshot, observed, plan)
         plan = planned[2]
         guards.refuse_giving_away(plan, here.name)
@@ -91,6 +95,21 @@ def roll_back(
     carry_out(
         plan, method, _wording(plan, source, names, keys, shows_difference=shows_lines), dialogue
     )
+
+
+def _confirmed(step: NextStep, here: ThisHost, mount: Mount) -> NextStep:
+    """Plan a restore from another backup. If that would fail, it is only advised as a dry run."""
+    if not step.consent.backup:
+        return step
+    with suppress(CommandError, StorageError, OSError):
+        source = observing.read_source(Path(step.consent.backup), None)
+        selection = selection_of([*map(argument_of, step.names)], source)
+        with observing.observe(here, source, mount, is_ha_armed=False) as observed:
+            context = _ask_proxmox(here.snapshot.files, source, observed)
+            plan = plan_rollback(here.snapshot, source.snapshot, observed, selection, context)
+        if plan.changes and not plan.failures:
+            return step
+    return step._replace(consent=step.consent._replace(is_exact=True))
 
 
 def _later_guests(present: Files, source: Source, observed: Observed) -> list[bytes]:

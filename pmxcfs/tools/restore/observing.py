@@ -41,6 +41,7 @@ from pmxcfs.tools.system.c_daemon import process
 from pmxcfs.tools.system.mount import Mount
 from pmxcfs.tools.system.proxmox import GuestActivity, guests_running_here
 from pmxcfs.tools.timeline.history_file import open_history
+from pmxcfs.tools.timeline.lookup import versions_of
 from pmxcfs.tools.timeline.recorded import Timeline, Transition
 
 
@@ -187,6 +188,7 @@ def observe(
         is_standalone=here.is_standalone,
         is_ha_armed=is_ha_armed,
         objection=activity.objection,
+        versions_of=versions_of,
     )
     with closing(ExitStack()) as stack:  # an error of the caller is no error of the history
         yield observed if process.is_in_use() else _with_history(observed, source, stack)

@@ -9,7 +9,9 @@ from functools import cache, cached_property
 from typing import Final
 
 from pmxcfs.core.pve.entries import entries_of, has_entries, unreadable_in
+from pmxcfs.core.pve.files import pair_of
 from pmxcfs.core.pve.guests import Asset, AssetKind, guest_of
+from pmxcfs.core.pve.needs import USERS
 from pmxcfs.core.pve.sections import is_significant
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.check.inventory import Inventory
@@ -60,6 +62,8 @@ def last_intact(
 
 def _is_remnant(path: bytes, text: bytes, earlier: bytes, is_orphaned: IsOrphaned) -> bool:
     """Whether a version lacks parts of an earlier one that no save by Proxmox VE would drop."""
+    if not text.strip():  # Proxmox VE empties other files when it deletes their only entry
+        return bool(parse_guest_path(path) or pair_of(path)) or path == USERS
     is_beginning = earlier.startswith(text)
     if is_beginning and earlier[len(text) :].strip() and not text.endswith(b"\n"):
         return True  # it ends within a line

@@ -11,6 +11,7 @@ from pmxcfs.core.pve.files import STORAGES
 from pmxcfs.tools.check import Context
 from pmxcfs.tools.check.inventory import Inventory
 from pmxcfs.tools.planner.plan import Files
+from pmxcfs.tools.system.keys import public_key_in
 from pmxcfs.tools.system.mount import Mount
 from pmxcfs.tools.system.parsers import ask_parsers
 from pmxcfs.tools.system.perl import has_proxmox_modules
@@ -29,6 +30,7 @@ class CheckFacts:
         self._nodes = {host_name(), *nodes}
         self._inventories: dict[bytes, Inventory] = {}
         self._verdicts: dict[tuple[bytes, bytes], Sequence[Complaint] | None] = {}
+        self._public_key = cache(public_key_in)
 
     def __call__(self, present: Files, after: Files) -> Context:
         """Return the context for a plan. A storage that only the plan defines is asked too."""
@@ -40,6 +42,7 @@ class CheckFacts:
             planned=self._inventory(planned),
             inventory_of=lambda text: self._inventory(entries_of(STORAGES, text)),
             is_out_of_reach=cache(self._is_out_of_reach),
+            public_key=self._public_key,
         )
 
     def _inventory(self, entries: Changes) -> Inventory:

@@ -1,12 +1,10 @@
 """Gathers the evidence with which ``check.present`` judges this host's /etc/pve."""
 
-import os
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
 from functools import cache
 from pathlib import Path
 
-from pmxcfs.core.corosync.running import run_briefly
 from pmxcfs.core.pve.answers import RecordedVolumes, Verdicts
 from pmxcfs.core.pve.files import STORAGES, Syntax, kind_of
 from pmxcfs.core.pve.guests import lock_of
@@ -18,6 +16,7 @@ from pmxcfs.tools.check.present import Damage, Evidence, Harm, PresentTree
 from pmxcfs.tools.planner.plan import Files, node_of
 from pmxcfs.tools.system.check_facts import CheckFacts
 from pmxcfs.tools.system.guest_locks import stale_locks
+from pmxcfs.tools.system.keys import public_key_in
 from pmxcfs.tools.system.perl import has_proxmox_modules
 from pmxcfs.tools.system.volumes import VolumeLister
 
@@ -117,18 +116,9 @@ class TreeCheck:
         return Inventory(VolumeLister(self._node, entry), self._node)
 
     def _public_key(self, text: bytes) -> bytes | None:
-        if b"CERTIFICATE-----" in text and b"PRIVATE KEY-----" not in text:
-            arguments = ["x509", "-noout", "-pubkey"]
-        elif b"PUBLIC KEY-----" in text:
-            arguments = ["pkey", "-pubin"]
-        else:
-            arguments = ["pkey", "-pubout", "-passin", "pass:"]
-        try:
-            ended = run_briefly(["openssl", *arguments], os.environ, given=text)
-        except OSError:
-            ended = None
-        self._lacks_openssl |= ended is None
-        return None if ended is None else ended.stdout
+        found = public_key_in(text)
+        self._lacks_openssl |= found is None
+        return found
 
 
 def _has_syntax(path: bytes) -> bool:

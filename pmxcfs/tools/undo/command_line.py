@@ -35,6 +35,7 @@ from pmxcfs.tools.timeline.arguments import (
     parse_since,
 )
 from pmxcfs.tools.timeline.history_file import open_history
+from pmxcfs.tools.timeline.lookup import versions_of
 from pmxcfs.tools.timeline.names import parse_names
 from pmxcfs.tools.timeline.recorded import (
     ABSENT,
@@ -52,6 +53,7 @@ from pmxcfs.tools.undo.plan_report import PlanReport
 from pmxcfs.tools.undo.proposals.differences import Facts, Request, find_differences
 from pmxcfs.tools.undo.proposals.last_action import actions_on, start_of_last_action
 from pmxcfs.tools.undo.proposals.plan import plan_undo, refusals_in
+from pmxcfs.tools.undo.remaining_damage import report_remaining_damage
 from pmxcfs.tools.undo.report import Report
 from pmxcfs.tools.wording.text import sentence_of
 
@@ -134,7 +136,8 @@ def undo(
 
     The exit status is 1 if the undo is incomplete: you have to choose an action, a path was skipped
     (except for new files in a directory), a path was last changed by an earlier action, only the
-    last of a series of removals was undone, or the history does not cover the requested time.
+    last of a series of removals was undone, the history does not cover the requested time, or a
+    file is damaged afterwards.
 
     \b
     Examples:
@@ -185,7 +188,9 @@ def undo(
         plan = plan_undo(facts, request)
         PlanReport(facts, request, commands).show(plan)
         is_action_undone = target is not None or _covers_last_action(plan, request, report)
-        is_complete = is_known and is_action_undone and not plan.failures
+        look_up = partial(versions_of, state_dir=state_dir, mountpoint=mountpoint)
+        is_damaged = report_remaining_damage(plan, facts, request, commands, look_up)
+        is_complete = is_known and is_action_undone and not (plan.failures or is_damaged)
         idle_guests = _idle_guests(plan, facts, request)
     if is_dry_run:
         echo(f"dry run: {plural(len(plan.changes), 'change')} would be made")

@@ -9,6 +9,7 @@ from typing import Final
 
 from typer import echo
 
+from pmxcfs.core.pve.files import kind_of
 from pmxcfs.core.pve.guests import guest_of, lock_of
 from pmxcfs.core.terminal.output import format_time, join_words, plural, printable, shell_quote
 from pmxcfs.core.tree.guests import parse_guest_path
@@ -18,6 +19,7 @@ from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind
 from pmxcfs.tools.planner.effects import effects_of
 from pmxcfs.tools.planner.plan import FileChange, Plan, node_of, unit_at, units_changed_by
 from pmxcfs.tools.planner.undo_reasons import Remedy, UndoReason
+from pmxcfs.tools.settling.substitutes import last_intact
 from pmxcfs.tools.timeline.authors import by_author, gap_period, other_node
 from pmxcfs.tools.timeline.recorded import ABSENT, DIRECTORY, EMPTY, BeforeRevision, ToRevision
 from pmxcfs.tools.undo.commands import INDENT, SHOWN_MAX, Commands, offer
@@ -98,7 +100,10 @@ class PlanReport:
                 "the restored content."
             )
             latest = Request(ToRevision(between[-1]), [path])
-            if self._works(latest):
+            skipped = next(x.after for x in undone if x.revision.number == between[-1])
+            texts = [difference.content or b"", self._facts.timeline.text_of(skipped)]
+            is_remnant = kind_of(path).module and last_intact(path, texts) == 0
+            if not is_remnant and self._works(latest):
                 offer("to restore the latest skipped revision instead", self._commands.undo(latest))
 
     def _offer_intact_revision(self, difference: Difference) -> None:

@@ -146,7 +146,8 @@ def next_commands(steps: Sequence[NextStep], backup: str) -> list[str]:
         options = ["--exact", "--dry-run"] if consent.is_exact else []
         if consent.keys:
             options += ["--only", ",".join(consent.keys)]
-        lines.append(f"{shlex.join(['restore', *options])} {backup} {shlex.join(words)}")
+        source = shlex.quote(consent.backup) if consent.backup else backup
+        lines.append(f"{shlex.join(['restore', *options])} {source} {shlex.join(words)}")
     return [f"pmxcfs-ctl {line}" for line in lines]
 
 

@@ -74,6 +74,8 @@ class Node:
         self.author, self.recorder = ANN, None
         self.volumes = None
         """The size of each volume on the storages, by its ID. None is a host without Proxmox."""
+        self.node_of_volumes = None
+        """The only node that has them. None makes all storages shared."""
         self.now_s, self.clock = time.time(), Clock(self)
         self._patches = ExitStack()
         for module in (recorder, db_reader, arguments, past):
@@ -192,7 +194,9 @@ class Node:
         }
 
     def _ask(self, _present, _after):
-        def list_volumes(_node, storage):
+        def list_volumes(node, storage):
+            if self.node_of_volumes not in (None, node):
+                return {}
             own = (name for name in self.volumes if name.startswith(f"{storage.decode()}:"))
             return {name: Volume(int(name.split("-")[1]), self.volumes[name]) for name in own}
 

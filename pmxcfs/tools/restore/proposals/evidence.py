@@ -7,6 +7,7 @@ from dataclasses import dataclass, field, replace
 
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.planner.plan import is_restorable
+from pmxcfs.tools.settling.remaining import VersionsOf
 from pmxcfs.tools.settling.substitutes import EARLIER_MAX, IsOrphaned, last_intact
 from pmxcfs.tools.settling.vmids import last_creation
 from pmxcfs.tools.timeline.recorded import ABSENT, ActionId, Timeline, Transition
@@ -68,6 +69,7 @@ class Observed:
         has_whole_history: whether the history has recorded all changes since the backup.
         timeline: the history, against which an advised ``undo`` is planned.
         objection: returns why the guest at a path must keep its configuration, for such an undo.
+        versions_of: looks up earlier versions, to find the repair for a damage that remains.
     """
 
     node: str
@@ -82,6 +84,7 @@ class Observed:
     is_ha_armed: bool = False
     timeline: Timeline | None = field(default=None, compare=False)
     objection: Callable[[bytes], str | None] = field(default=lambda _: None, compare=False)
+    versions_of: VersionsOf = field(default=lambda _: {}, compare=False)
 
 
 def pasts_in(

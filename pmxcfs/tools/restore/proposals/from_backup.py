@@ -31,7 +31,7 @@ from pmxcfs.tools.planner.plan import (
     parents_of,
     places_of,
 )
-from pmxcfs.tools.restore.proposals.damaged_backup import damage_in_backup
+from pmxcfs.tools.restore.proposals.damaged_backup import Aftermath, reject_unusable_keys
 from pmxcfs.tools.restore.proposals.evidence import Observed
 from pmxcfs.tools.restore.proposals.file_units import OtherFiles
 from pmxcfs.tools.restore.proposals.guest_units import Guests
@@ -54,14 +54,15 @@ def plan_rollback(
     guests = Guests(scene)
     files = OtherFiles(scene, guests)
     plan = _settled(scene, guests, files)
-    plan.decisions += damage_in_backup(scene, plan)
+    aftermath = Aftermath(scene, guests, plan)
+    plan.decisions += aftermath.failures
 
     def plan_with(result: Snapshot, further: Selection) -> Plan:
         later = replace(scene, present=result, selection=further)
         later_guests = Guests(later)
         return _settled(later, later_guests, OtherFiles(later, later_guests))
 
-    plan.next_steps = next_steps(scene, guests, files, plan, plan_with)
+    plan.next_steps = next_steps(scene, guests, files, plan, plan_with, aftermath.repairs)
     return plan
 
 
@@ -79,6 +80,7 @@ def _settled(scene: Scene, guests: Guests, files: OtherFiles) -> Plan:
         if unit.path in present.directories:
             unit.wanted = unit.substitute = None
             unit.objections = [Kind.IMPOSSIBLE.of(unit.path, Reason.IS_DIRECTORY)]
+    reject_unusable_keys(scene, units)
 
     def draft() -> Draft:
         contents = _contents(scene, guests, files, units).items()

@@ -38,6 +38,7 @@ from pmxcfs.tools.restore.proposals.guest_units import Guests
 from pmxcfs.tools.restore.proposals.key_choice import Place, keys_to_take
 from pmxcfs.tools.restore.proposals.selection import Scene, Selection
 from pmxcfs.tools.settling.consents import smallest_consents
+from pmxcfs.tools.settling.remaining import Repair
 from pmxcfs.tools.timeline.recorded import BeforeRevision
 from pmxcfs.tools.undo.proposals.cases import needs_no_force
 from pmxcfs.tools.undo.proposals.differences import Facts, Request
@@ -48,8 +49,14 @@ PlanWith = Callable[[Snapshot, Selection], Plan]
 
 _Name = int | bytes | EntryName
 _Reasons = AbstractSet[Enum]
+_Repairs = Mapping[_Name, Repair | None]
 
 _DAMAGE: Final = frozenset({Reason.NEWER_PARTS_LOST, Reason.STILL_DAMAGED, Reason.LAST_IS_REMNANT})
+_NEED_ANOTHER_VERSION: Final = (
+    Reason.BACKUP_HAS_DAMAGE,
+    Reason.DAMAGED_AFTERWARDS,
+    Reason.STILL_MISSING,
+)
 _FORCEABLE: Final = {Finding.ASSET_UNCONFIRMED, Finding.PENDING_CHANGES, Finding.LOCK_CHANGES}
 """The objections to an undo that drops nothing, and that no storage could ever settle."""
 
@@ -68,10 +75,18 @@ class _Goal(NamedTuple):
 
 
 def next_steps(
-    scene: Scene, guests: Guests, files: OtherFiles, plan: Plan, plan_with: PlanWith
+    scene: Scene,
+    guests: Guests,
+    files: OtherFiles,
+    plan: Plan,
+    plan_with: PlanWith,
+    repairs: _Repairs,
 ) -> list[NextStep]:
-    """Return the commands that would do more than a plan."""
-    return _StepFinder(scene, guests, files, plan, plan_with).steps()
+    """Return the commands that would do more than a plan.
+
+    One that has another backup is only a proposal, since the planner does not have that backup.
+    """
+    return _StepFinder(scene, guests, files, plan, plan_with).steps(repairs)
 
 
 class _StepFinder:
@@ -84,10 +99,12 @@ class _StepFinder:
         self._plan = plan
         self._plan_with = plan_with
         self._undo_points: defaultdict[int | None, list[int]] = defaultdict(list)
+        self._repaired_at: dict[_Name, bytes] = {}
 
-    def steps(self) -> list[NextStep]:
+    def steps(self, repairs: _Repairs) -> list[NextStep]:
         """Return the commands for what has stayed, and then those for newer revisions."""
-        needed = smallest_consents(self._ladders().items(), self._given_with)
+        ladders = self._ladders() | dict(self._for_repairs(repairs))
+        needed = smallest_consents(ladders.items(), self._given_with)
         order = sorted(needed, key=lambda x: (not x.undo_before, x.is_exact, x.undo_before))
         undone = {goal for each in needed if each.undo_before for goal in needed[each]}
         newer = ((goal, undos) for goal, undos in self._newer_versions() if goal not in undone)
@@ -104,13 +121,12 @@ class _StepFinder:
     def _ladders(self) -> dict[_Goal, Iterator[Consent]]:
         reasons: defaultdict[Subject, set[Enum]] = defaultdict(set)
         ladders: dict[_Goal, Iterator[Consent]] = {}
-        older: list[Subject] = []
         for each in self._plan.decisions:
             if each.reason is Finding.STORAGE_ELSEWHERE and each.kind is Kind.IMPOSSIBLE:
                 storages = (EntryName(STORAGES, storage_of(volume)) for volume in each.details)
                 ladders |= {_Goal(x, (x,)): iter([Consent(topic=STORAGES)]) for x in storages}
-            elif each.reason is Reason.BACKUP_HAS_DAMAGE:
-                older.append(each.subject)
+            elif each.reason in _NEED_ANOTHER_VERSION:
+                continue
             elif each.kind is Kind.IMPOSSIBLE or each.reason is Reason.MAY_BE_IN_DIRECTORY:
                 reasons[each.subject].add(each.reason)
             elif each.reason is Reason.ALSO_HAD:
@@ -133,21 +149,33 @@ class _StepFinder:
                 else:
                     goal, ladder = self._for_file(subject, reasons[subject])
                     ladders.setdefault(goal, ladder)
-        return ladders | dict(self._undos_before_backup(older))
+        return ladders
 
-    def _undos_before_backup(
-        self, units: Sequence[Subject]
-    ) -> Iterator[tuple[_Goal, Iterator[Consent]]]:
-        pasts = {
-            unit: last_change_of(
-                self._scene.observed.timeline,
-                self._guests.path_of(unit) if isinstance(unit, int) else unit,
-            )
-            for unit in units
-            if isinstance(unit, int | bytes)
-        }
+    def _for_repairs(self, repairs: _Repairs) -> Iterator[tuple[_Goal, Iterator[Consent]]]:
+        self._repaired_at = {unit: x.version.path for unit, x in repairs.items() if x}
+        timeline = self._scene.observed.timeline
+        pasts = {unit: last_change_of(timeline, self._path_of(unit)) for unit in repairs}
         for unit in sorted(pasts, key=lambda each: pasts[each].changed):
-            yield _Goal(unit, (unit,)), self._undos(pasts[unit])
+            yield _Goal(unit, (unit,)), self._for_repair(unit, pasts[unit], repairs[unit])
+
+    def _for_repair(
+        self, unit: _Name, last: LastChange, repair: Repair | None
+    ) -> Iterator[Consent]:
+        previous: bytes | None = last.previous
+        if isinstance(unit, EntryName):
+            previous = entries_of(unit.path, last.previous).get(unit.name)
+        if repair is None or repair.version.text == previous:
+            yield from self._undos(last)
+        elif repair.version.before and not isinstance(unit, EntryName):
+            yield Consent(undo_before=repair.version.before)
+            yield Consent(is_forced=True, undo_before=repair.version.before)
+        if repair and repair.version.archive:
+            yield Consent(backup=str(repair.version.archive))
+
+    def _path_of(self, unit: _Name) -> bytes:
+        if not isinstance(unit, int):
+            return _path_of(unit)
+        return self._guests.path_of(unit) if unit in self._known_guests else self._repaired_at[unit]
 
     def _for_guest(self, vmid: int, reasons: _Reasons, keys: tuple[str, ...]) -> Iterator[Consent]:
         if Reason.LOCKED in reasons:  # its task is still changing it
@@ -302,7 +330,7 @@ class _StepFinder:
         """Return the arguments of a command."""
         units = [goal.unit for goal in goals]
         if consent.undo_before:
-            units = [self._guests.path_of(x) if isinstance(x, int) else _path_of(x) for x in units]
+            units = [*map(self._path_of, units)]
         elif not consent.is_exact:
             units = [name for goal in goals for name in goal.names]
         return tuple(dict.fromkeys(units))
@@ -310,6 +338,8 @@ class _StepFinder:
     def _given_with(self, consent: Consent, goals: Sequence[_Goal]) -> list[_Goal]:
         """Plan a command, and return the goals that it changes without a failure."""
         names = self._names(consent, goals)
+        if consent.backup:
+            return [*goals]
         if consent.undo_before:
             plan = self._undo_plan(consent, [x for x in names if isinstance(x, bytes)])
         else:

@@ -99,8 +99,10 @@ def risks_of(difference: Difference, facts: Facts, request: Request) -> Iterator
 def before_remnant(difference: Difference, facts: Facts) -> Revision | None:
     """If a lost file would return as the remnant of an accident, return the accident."""
     path, timeline = difference.path, facts.timeline
-    is_lost = bool(difference.last_text) and not difference.text.strip()
-    if not (is_lost and kind_of(path).module) or difference.content != difference.last_text:
+    content = difference.content if isinstance(difference.goal.state, bytes) else None
+    if content is None or difference.text.strip() or not kind_of(path).module:
+        return None
+    if content.strip() and content != difference.last_text:
         return None
     first = difference.goal.undone[0].revision.number
     saves: list[Transition] = []
@@ -111,7 +113,7 @@ def before_remnant(difference: Difference, facts: Facts) -> Revision | None:
             break  # an earlier file at this path may have been another guest's
         if timeline.text_of(each.before).strip():
             saves.insert(0, each)
-    texts = [*(timeline.text_of(each.before) for each in saves), difference.last_text]
+    texts = [*(timeline.text_of(each.before) for each in saves), content]
     intact = last_intact(path, texts, partial(facts.orphans.is_orphaned, path))
     return saves[intact].revision if intact < len(saves) else None
 

@@ -115,6 +115,7 @@ DAMAGED = [
     ({VM: vm(101)}, "100", "COPY", "100"),
     ({VM: vm(100, "garbage\n")}, "100", "INVALID", "100"),
     ({"user.cfg": ""}, "user.cfg", "USERS_MISSING", "user.cfg"),
+    ({"user.cfg": None, "priv/shadow.cfg": None}, "user.cfg", "USERS_MISSING", "user.cfg"),
     ({"firewall/cluster.fw": ""}, "firewall/101.fw", "REFERENCE_BROKEN", "firewall/cluster.fw"),
     ({KEY: None}, KEY, "KEY_MISSING", KEY),
     ({KEY: ""}, KEY, "KEY_MISSING", KEY),

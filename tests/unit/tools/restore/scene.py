@@ -2,6 +2,7 @@
 
 from dataclasses import replace
 from hashlib import sha256
+from pathlib import Path
 
 from pmxcfs.core.history.author_lookup import Author
 from pmxcfs.core.history.db_reader import Revision
@@ -9,10 +10,12 @@ from pmxcfs.core.pve.answers import Volume
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools.check import Context
 from pmxcfs.tools.check.inventory import Inventory
+from pmxcfs.tools.planner.plan import unit_at
 from pmxcfs.tools.restore.arguments import selection_of
 from pmxcfs.tools.restore.proposals.evidence import LastChange, Observed
 from pmxcfs.tools.restore.proposals.from_backup import plan_rollback
 from pmxcfs.tools.restore.proposals.installations import Source
+from pmxcfs.tools.timeline.lookup import PastVersion
 from pmxcfs.tools.timeline.recorded import Timeline
 from pmxcfs.tools.wording.text import next_commands
 from tests.support.scenes.plans import applied, snapshot
@@ -102,7 +105,19 @@ def restored(present, backup, *names, volumes=None, recorded=None, offline=(), *
     is_single_file = options.pop("is_single_file", False)
     context = Context(inventory, read=options.pop("read", None), is_single_file=is_single_file)
     context = replace(context, planned=Inventory(lister(options.pop("planned", None))))
+    context = replace(context, public_key=options.pop("public_key", context.public_key))
+    if older := options.pop("older", None):  # the files in an older archive
+        options["versions_of"] = lambda units: {
+            unit: [PastVersion(path.encode(), text.encode(), 0, archive=Path("OLD"))]
+            for path, text in older.items()
+            if (unit := unit_at(path.encode())) in units
+        }
     before_backup = options.pop("before_backup", ())
+    if before_backup:
+        options["versions_of"] = lambda _units: {
+            unit_at(x.path): [PastVersion(x.path, x.previous, 0, before=x.changed)]
+            for x in before_backup
+        }
     observed = Observed("pve", is_standalone=True, **options)
     observed = replace(observed, timeline=timeline_of(observed, before.files, before_backup))
     plan = plan_rollback(before, old, observed, selection, context)

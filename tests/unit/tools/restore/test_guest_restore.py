@@ -21,7 +21,8 @@ from tests.unit.tools.restore.scene import (
 )
 
 SECOND = "tank:vm-100-disk-1"
-ROOT = "hostname: a\nmemory: 512\nrootfs: tank:subvol-100-disk-0,size=8G\n"
+SUBVOLUME = "tank:subvol-100-disk-0"
+ROOT = f"hostname: a\nmemory: 512\nrootfs: {SUBVOLUME},size=8G\n"
 SNAPSHOT = f"\n[before]\nscsi0: {DISK},size=8G\nsnaptime: 1\n"
 VM_SLOTS = ("ide0", "ide3", "sata0", "sata5", "scsi1", "scsi30", "virtio0", "virtio15")
 SLOTS = [
@@ -44,10 +45,12 @@ def test_settings_that_depend_on_each_other_go_back_together():
 def test_a_newer_volume_in_any_slot_keeps_the_guest_as_it_is(path, slot):
     old = base_of(path)
     present = {path: old.replace("512", "5") + f"{slot}: {SECOND}\n"}
-    files, plan = restored(present, {path: old}, "100", volumes=[DISK, SECOND])
+    files, plan = restored(present, {path: old}, "100", volumes=[DISK, SUBVOLUME, SECOND])
     assert (files[path], reasons(plan.failures)) == (present[path], {"asset_lost"})
     assert advised(plan) == ["restore --only memory B 100"]
-    files, plan = restored(present, {path: old}, "100", keys=["memory"], volumes=[DISK, SECOND])
+    files, plan = restored(
+        present, {path: old}, "100", keys=["memory"], volumes=[DISK, SUBVOLUME, SECOND]
+    )
     assert (files[path], plan.failures) == (f"{old}{slot}: {SECOND}\n", [])
 
 
@@ -55,7 +58,9 @@ def test_a_newer_volume_in_any_slot_keeps_the_guest_as_it_is(path, slot):
 @pytest.mark.parametrize("exists", [False, True])
 def test_a_lost_line_in_any_slot_only_returns_with_its_volume(path, slot, exists):
     present, old = base_of(path), base_of(path) + f"{slot}: {SECOND}\n"
-    files, plan = restored({path: present}, {path: old}, volumes=[DISK, *[SECOND] * exists])
+    files, plan = restored(
+        {path: present}, {path: old}, volumes=[DISK, SUBVOLUME, *[SECOND] * exists]
+    )
     assert (files[path], not plan.failures) == (old if exists else present, exists)
 
 

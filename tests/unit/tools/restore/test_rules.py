@@ -181,6 +181,40 @@ def test_a_backup_that_was_made_after_the_accident_is_no_success(names):
     assert restored(damaged, damaged, *names, volumes=[DISK])[1].failures, "without a history"
 
 
+@pytest.mark.parametrize("names", [(), ("100",)])
+@pytest.mark.parametrize("damaged", ["", "onboot: 1\n"])
+def test_a_lost_guest_that_the_backup_has_damaged_is_no_success(names, damaged):
+    _, plan = restored({}, {VM: damaged}, *names, volumes=[DISK], older={VM: vm()})
+    assert "backup_has_damage" in reasons(plan.failures)
+    assert advised(plan) == ["restore OLD 100"]
+
+
+def test_a_named_unit_that_is_still_missing_is_no_success():
+    files, plan = restored({}, {VM: ""}, "100")
+    assert (VM in files, reasons(plan.failures)) == (False, {"still_missing"})
+    history = {"guests": {100: past(VM, vm())}, "later_guests": [VM.encode()]}
+    assert reasons(restored({}, {}, "100", volumes=[], **history)[1].failures) == {"still_missing"}
+
+
+KEY, CERTIFICATE = "nodes/pve/pve-ssl.key", "nodes/pve/pve-ssl.pem"
+
+
+@pytest.mark.parametrize("present", [None, "oops", "pair"])
+@pytest.mark.parametrize("damaged", ["oops", ""])
+def test_what_is_no_key_is_not_restored(present, damaged):
+    now, backup = ({KEY: each, CERTIFICATE: "pair"} for each in (present, damaged))
+    facts = {"public_key": lambda text: text * (text == b"pair"), "older": {KEY: "pair"}}
+    files, plan = restored(now, backup, KEY, volumes=[], **facts)
+    assert (files.get(KEY), reasons(plan.failures)) == (present, {"backup_has_damage"})
+    assert advised(plan) == [f"restore OLD {KEY}"] * (present != "pair")
+
+
+def test_a_file_that_leaves_guests_without_their_storage_is_no_success():
+    now, backup = ({VM: vm(), "storage.cfg": each} for each in (None, ""))
+    _, plan = restored(now, backup, "storage.cfg", volumes=[DISK], older={"storage.cfg": STORAGES})
+    assert advised(plan) == ["restore OLD storage.cfg"]
+
+
 def test_a_newer_permission_that_is_cut_off_is_no_success():
     present = {"user.cfg": f"{ROOT}acl:1:/vms/100:eve@p"}
     _, plan = restored(present, {"user.cfg": ROOT}, "user.cfg")

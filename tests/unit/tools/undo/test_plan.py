@@ -272,7 +272,7 @@ def test_a_move_to_another_node_is_reverted_as_a_whole_or_not_at_all(node, path,
 @pytest.mark.parametrize("program", ["pmxcfs-ctl move-node", "mv", None])
 @pytest.mark.parametrize("has_followed", [False, True])
 def test_only_its_disks_decide_whether_a_guest_moves_back(node, program, has_followed):
-    node.volumes = {DISK: GIB} if has_followed else {}
+    node.volumes, node.node_of_volumes = {DISK: GIB}, "b" if has_followed else "a"
     node.save(b"corosync.conf", corosync_conf(["a", "b"]).encode())
     node.save(HERE, OLD)
     node.make_directories(b"nodes/b/qemu-server")

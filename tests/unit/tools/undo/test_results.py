@@ -420,3 +420,29 @@ def test_a_password_only_returns_with_its_user(node):
     [command] = {*printed_commands(refused(node, f"--since @{moment / 1000}"))}
     assert ("--force" in command, node.run(command)[0]) == (False, 0)
     assert node.files().items() >= logins.items()
+
+
+@pytest.mark.parametrize("empty", [b"", b"\n"])
+@pytest.mark.parametrize(
+    ("path", "text"), [(VM, guest()), (b"user.cfg", b"user:a@pam:1:0::::::\n")]
+)
+def test_a_file_that_was_emptied_and_then_removed_does_not_return_empty(node, path, text, empty):
+    for each in (text, empty):
+        node.save(path, each)
+        node.pause()
+    node.do(Delete(path))
+    said = refused(node, path.decode())
+    assert node.run(printed_commands(said)[0])[0] == 0
+    assert node.files()[path] == text
+
+
+def test_an_undo_that_leaves_its_file_damaged_is_no_success_and_names_the_repair(node):
+    mistyped = guest(more=b"hostpci0: mapping=typo\n")
+    for each in (guest(), mistyped, mistyped.replace(b"512", b"64")):
+        node.save(VM, each)
+        node.pause()
+    status, said = node.run("undo --yes 100")
+    assert (status, node.files()[VM]) == (1, mistyped)
+    assert "guest 100 cannot start" in said
+    assert node.run(printed_commands(said)[0])[0] == 0
+    assert node.files()[VM] == guest()
