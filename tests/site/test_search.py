@@ -40,7 +40,7 @@ SYMPTOMS = [
     ("how much RAM does it use?", "install.html", "Memory usage"),
     ("memory usage", "install.html", "Memory usage"),
     ("get VM configs from old boot disk", "recovery.html", "Read its disk"),
-    ("run the lab on a Mac", "lab.html", "Mac"),
+    ("run the lab on a Mac", "lab-runtimes.html", "Mac"),
     ("largest number of nodes", "install.html", "How many nodes"),
     ("config.db is huge", "troubleshooting.html", "config.db is huge"),
     ("clock skew", "install.html", "clock skew"),
