@@ -204,7 +204,7 @@ def has_unknown_format(path: bytes, content: bytes) -> bool:
 
 def has_secret(path: bytes, content: bytes) -> bool:
     """Whether any part of a file is secret."""
-    return is_private_file(path, content) or without_secrets(path, content, b"")[0] != content
+    return masked_copy(path, content) != content if content else is_private_file(path)
 
 
 def without_login(name: str) -> str:

@@ -214,3 +214,12 @@ def test_whichever_page_of_the_history_is_damaged_no_change_is_missing_in_silenc
         assert result.out == intact or (result.status, str(host.path) in result.err) == (1, True)
         partial += result.status == 1 and "memory 198 -> 199" in result.out
     assert partial
+
+
+def test_a_file_of_an_unknown_format_has_no_hash_since_it_may_be_the_draft_of_a_secret(host):
+    host.start()
+    host.save(VM, memory(64))
+    host.save(b"draft", b"root@pam!backup hunter2\n")
+    guest, draft = map(json.loads, host.ctl("history --json").out.splitlines()[-2:])
+    assert guest["sha256"]
+    assert (draft["path"], draft["sha256"]) == ("draft", None)
