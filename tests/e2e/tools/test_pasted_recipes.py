@@ -243,7 +243,7 @@ def test_a_purge_leaves_an_old_password_in_no_file(make_lab):
     cook.run("node1", f"{search} | grep way-back")
     cook.carry_out(recipe_named("undo.md", "Purge old secrets"))
     assert cook.shell("node1", search).stdout == b""
-    assert b"saved" not in cook.shell("node1", "pmxcfs-ctl history").stdout
+    assert b"saved" not in cook.shell("node1", "pmxcfs-ctl history --revisions").stdout
     cook.run("node1", "grep new /etc/pve/priv/nas.pw")
     lab.down()
 
