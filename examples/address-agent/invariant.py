@@ -12,7 +12,7 @@ def leases_are_kept(lab: Lab, node: str) -> None:
     """No address or name is leased twice, and no promised lease is lost."""
     promised = lab.exec(node, "cat", "/run/promised-leases").stdout.decode().splitlines()
     answer = lab.exec(node, AGENT, "list")
-    if not answer:  # the agent has been killed
+    if not answer:  # the agent has been killed. The check "agent-answers" fails if it stays down
         return
     leases = answer.stdout.decode().splitlines()
     twice = [word for word, count in Counter(" ".join(leases).split()).items() if count > 1]

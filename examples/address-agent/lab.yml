@@ -12,6 +12,7 @@ run:
     - {kind: command, line: ./guest.sh, every_s: 0.2}
   checks:
     leases-are-kept: {function: "invariant.py:leases_are_kept"}
+    agent-answers: {command: ./agent.py list, when: end}
   chaos:
     kinds: [isolate, stop, kill, call_fails, call_uncertain, call_held]
     lasts_s: [3, 6]
