@@ -221,7 +221,7 @@ def test_a_killed_daemon_renews_in_time_although_its_disk_is_slow(lab):
         Active(lab).inject(SlowSyncs("node3", delay_s=15), waits=False)
         lab.start("node3", ["pmxcfs"])
         assert_renewed(clients, ["node3"], RECOVERED_S)
-        save(lab, "node3", "after")
+        save(lab, "node1", "after")  # on the lab's disk, a commit would wait for the start's syncs
     assert_saved(lab, "before")
     assert_saved(lab, "after")
 
