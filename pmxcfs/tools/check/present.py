@@ -191,11 +191,12 @@ class PresentTree:
     def damage_in(self, paths: Collection[bytes]) -> list[Damage]:
         """Return the damage that some files have or may cause. That is faster if they are few."""
         others = {path: text for path, text in self.files.items() if path not in paths}
-        invalid = [*self._invalid({x: self.files[x] for x in paths if x in self.files})]
+        own = {path: self.files[path] for path in paths if path in self.files}
+        invalid = [*self._invalid(own)]
         found = [*self._of_units(others), *self._of_keys(paths)]
         if others and not {CLUSTER_FIREWALL, *DEFINED_IN.values()}.isdisjoint(paths):
             unasked = PresentTree(self.files, Evidence(Context(members=self._context.members)))
-            found += (x for x in unasked._of_units({}) if self.path_of(x.unit) not in paths)
+            found += (x for x in unasked._of_units(own) if self.path_of(x.unit) not in paths)
         return [
             each
             for each in dict.fromkeys(self._with_causes(invalid, *found))
