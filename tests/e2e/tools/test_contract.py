@@ -23,6 +23,8 @@ CONTENT = "cd /etc/pve; grep -r . --exclude='.*' | sort"
 IS_TIDY = "! find /etc/pve -name '*.tmp.*' -o -path '*/priv/lock/*' | grep ."
 REMOVE = f"rm -f {GUEST} {STORAGES}"
 WRITE = rf"echo 'rootfs: nas:1' >{GUEST}; printf 'nfs: nas\n\tnodes old,node1\n' >{STORAGES}"
+# If the next round overwrote another entry, its file would be a remnant, which does not return.
+EDIT = rf"printf 'nfs: nas\n\tnodes meddled\n' >{STORAGES}"
 NEXT_VERSION = "awk '/config_version/ { $2 += 1 } 1'"
 
 
@@ -41,6 +43,7 @@ COMMANDS = {
     "undo": Command(
         f"undo --since @$(cat moment) {GUEST} {STORAGES}",
         f"{WRITE}; {CTL} 0 history >/dev/null; date +%s.%3N >moment; sleep 0.1; {REMOVE}",
+        meddle=EDIT,
     ),
     "merge": Command(
         "merge", f"{REMOVE} {DATABASE}.lost-*; sync /etc/pve; {SCRIPTS}/lost_change.py"
@@ -48,12 +51,12 @@ COMMANDS = {
     "restore": Command(
         "restore --whole-cluster old.db",
         f"{WRITE}; sync /etc/pve; [ -e old.db ] || pmxcfs-db snapshot {DATABASE} old.db; {REMOVE}",
+        meddle=EDIT,
     ),
     "restore-named": Command(
         "restore old.db 100 storage.cfg",
         f"{WRITE}; sync /etc/pve; [ -e old.db ] || pmxcfs-db snapshot {DATABASE} old.db; {REMOVE}",
-        # A newer entry that the next round overwrites would be reported as lost.
-        meddle=rf"printf 'nfs: nas\n\tnodes meddled\n' >{STORAGES}",
+        meddle=EDIT,
     ),
     "move-node": Command(
         "move-node --dead old node1",
