@@ -31,7 +31,7 @@ def there_and_back(cook, node, line, is_done):
 def test_a_move_a_rollback_and_a_restore_are_reverted(make_lab, daemon):
     options = Options(daemon=("--history", "0") * (daemon == "ours"))
     cook = Cook(lab := lab_with(daemon, make_lab, 1, options=options))
-    cook.run("node1", f"{WRITE_FILES} && rm ha/resources.cfg")
+    cook.run("node1", f"{WRITE_FILES} && rm ha/resources.cfg ha/rules.cfg")
     is_refused = f"{RUN_GUEST}; {{undo}} --yes 2>&1 | grep 'guest 100 is running' && {STOP_GUEST}"
     there_and_back(cook, "node1", "move-node --rename old node1", is_refused)
     cook.run("node1", f"{BACK_UP}; cd /etc/pve; rm nodes/old/lxc/101.conf; echo >jobs.cfg")
