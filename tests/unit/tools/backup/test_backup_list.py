@@ -82,14 +82,14 @@ class Host:
         archive = self.back_up()
         with tarfile.open(archive) as tar:
             members = {each.name: tar.extractfile(each).read() for each in tar if each.isfile()}
+            headers = {each.name: each for each in tar}
         manifest = json.loads(members["pmxcfs-backup.json"])
         del manifest["number"], manifest["lost"]
         members["pmxcfs-backup.json"] = json.dumps(manifest).encode()
         with tarfile.open(archive, "w:gz") as tar:
             for name, content in members.items():
-                header = tarfile.TarInfo(name)
-                header.size = len(content)
-                tar.addfile(header, io.BytesIO(content))
+                headers[name].size = len(content)
+                tar.addfile(headers[name], io.BytesIO(content))
         (self.root / "last-backup").write_text(f"{archive}\n")
         return archive
 
