@@ -219,7 +219,8 @@ class Script:
             # A local directory is like the removing node. On that node, the C daemon differs.
             if (node == actor) == self._is_portable and not (is_moved and node == actor):
                 self._close(handle)
-            elif node != actor:
+            elif node != actor and not (self._is_portable and handle in self._homes):
+                # With the C daemon, a descriptor keeps the path that it has lost first.
                 self._homes.setdefault(handle, set()).add(name)
         return file
 
