@@ -240,6 +240,9 @@ class Script:
         with ExitStack() as stack:
             pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
             programs = [stack.enter_context(subprocess.Popen(words, **pipes)) for words in commands]
+            if ask(programs[0], ("pid", {})) == ask(programs[1], ("pid", {})):
+                # The two nodes would share NAME.tmp.PID.
+                programs[1] = stack.enter_context(subprocess.Popen(commands[1], **pipes))
             for node, calls in self.turns:
                 if calls in FAULTS:
                     if lab is not None:
