@@ -26,6 +26,7 @@ def parse_arguments():
     add("--checkout", type=Path, default=runs.REPOSITORY, help="test this one, after `make setup`")
     add("--folder", type=Path, default=runs.REPOSITORY / "build/oracle", help="for the recordings")
     add("--draw-only", action="store_true", help="record the histories, and repair nothing")
+    add("--no-explain", action="store_true", help="only repair, which saves a third of the time")
     add("--resume", action="store_true", help="keep the stored results, and repair the others")
     add("--judge-only", action="store_true", help="judge the stored results of earlier repairs")
     arguments = parser.parse_args()
@@ -67,7 +68,8 @@ def main():
                 nodes=arguments.nodes,
                 checkout=checkout,
                 perl_library=library,
-                is_thorough=True,
+                compares=True,
+                explains=not arguments.no_explain,
             )
             runs.run(setup, missing, recordings, results, arguments.jobs)
         failures += print_results(seeds, recordings, results)

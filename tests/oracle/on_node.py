@@ -28,7 +28,10 @@ def main():
                 continue
             recording = json.loads(recorded.read_text())
             run = replay.Replay(recording, install, has_history, has_proxmox)
-            result = run.with_all_checks() if orders["is_thorough"] else run.repair(run.verbs[0])
+            chosen, *others = run.verbs
+            result = run.repair(chosen, orders["explains"])
+            if orders["compares"] and others:
+                result["other"] = run.repair(others[0])
             _store(Path(orders["results"], f"{seed}.json"), result)
 
 

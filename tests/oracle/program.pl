@@ -1,5 +1,7 @@
 #!/usr/bin/perl
 # Stands in for pvesm and perl, and runs them in worker.pl, which has already loaded Proxmox's modules.
+BEGIN { if ("@ARGV[2, 3]" eq '-- installed') { print 'true'; exit } }    # asked often, and a fork of the worker is slow
+
 use strict;
 use warnings;
 

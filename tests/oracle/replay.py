@@ -47,12 +47,6 @@ class Replay:
             return ["restore"]
         return ["undo", "restore"] if accident["prefers_undo"] else ["restore", "undo"]
 
-    def with_all_checks(self):
-        """Ask explain before and after the accident, and repair it once with each command."""
-        first, *others = self.verbs
-        result = self.repair(first, explains=True)
-        return result | {"other": self.repair(others[0]) if others else None}
-
     def repair(self, verb, explains=False):
         """Return each command with its output and the resulting tree."""
         recording, accident = self.recording, self.recording["accident"]

@@ -30,7 +30,8 @@ class Setup:
     nodes: int = 1
     checkout: Path = REPOSITORY  # whose daemon and commands run on the first node
     perl_library: str | None = None  # None replays the recorded answers, and does not ask Proxmox
-    is_thorough: bool = False  # whether to run explain too, and both restore and undo
+    compares: bool = False  # whether to repair each accident with both restore and undo
+    explains: bool = False  # whether to run explain before and after the accident
 
 
 def run(setup, seeds, recordings, results=None, jobs=1):
@@ -48,7 +49,8 @@ def run(setup, seeds, recordings, results=None, jobs=1):
         "nodes": [f"node{number}" for number in range(1, setup.nodes + 1)],
         "c_daemon": setup.c_daemon,
         "has_history": setup.keeps_history and not setup.c_daemon,
-        "is_thorough": setup.is_thorough,
+        "compares": setup.compares,
+        "explains": setup.explains,
         "recordings": str(recordings.resolve()),
         "results": results and str(results.resolve()),
         "environment": {"PVE_PERL_LIB": setup.perl_library} if setup.perl_library else {},
