@@ -4,6 +4,7 @@
 - ``sections``, ``guest_config`` and ``users`` parse the main formats, and keep every byte.
 - ``entries`` reads and replaces single entries of a file, whatever its format.
 - ``guests`` says what a guest's file means, and whether two files describe the same guest.
+- ``succession`` says whether a VMID has passed to another guest.
 - ``guest_keys`` compares and copies the keys of two versions.
 - ``key_changes`` lists the values in which two versions of any file differ.
 - ``printed_config`` completes the output of ``qm config``, and recognises masked values.

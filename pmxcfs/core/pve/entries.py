@@ -1,7 +1,8 @@
 """Reads and replaces the entries of a file, whatever its format. All other bytes stay.
 
 An entry has a name and a text. It is a section, a record of user.cfg, one user's secret, an SSH
-key, or a line of vzdump.cron.
+key, or a line of vzdump.cron. A comment that is in no entry is its own name. The comments after the
+last section are together named ``#``.
 """
 
 import json
@@ -15,11 +16,18 @@ from typing import Any, Final
 
 from pmxcfs.core.pve import references, users
 from pmxcfs.core.pve.files import Syntax, kind_of
-from pmxcfs.core.pve.sections import is_significant, sections_of, seen_by_proxmox, split_list
+from pmxcfs.core.pve.sections import (
+    Section,
+    is_significant,
+    sections_of,
+    seen_by_proxmox,
+    split_list,
+)
 
 Changes = Mapping[bytes, bytes | None]
 """The new text of each entry by its name. None removes the entry."""
 
+_LAST_COMMENTS: Final = b"#"
 _SSH_KEY: Final = re.compile(rb"(?:^|\s)(?:ssh|ecdsa|sk)-\S+\s+(AAAA[A-Za-z0-9+/]+=*)(?!\S)")
 
 
@@ -44,6 +52,31 @@ def entries_of(path: bytes, content: bytes) -> Mapping[bytes, bytes]:
         if name := name_of_line(path, line):
             lines.setdefault(name, []).append(line)
     return {name: b"\n".join(each) for name, each in lines.items()}
+
+
+def entries_and_comments(path: bytes, content: bytes) -> Mapping[bytes, bytes] | None:
+    """Return all that a file says, by name; None if a part is unreadable or contradicts another."""
+    if unreadable_in(path, content) or is_json(path, content):
+        return None
+    entries = entries_of(path, content)
+    syntax = kind_of(path).syntax
+    if syntax is Syntax.SECTIONS:
+        rest = [x.text for x in sections_of(content) if _name_of_section(x) == _LAST_COMMENTS]
+        return {**entries, _LAST_COMMENTS: rest[0]} if rest else entries
+    lines = content.split(b"\n")
+    if syntax is not Syntax.USERS:
+        names = (name_of_line(path, line) or _comment_in(line) for line in lines)
+        return {name: entries.get(name, name) for name in names if name}
+    last = users.records_in(content)
+    records = (each for line in lines for each in users.records_of_line(line) or ())
+    if any((x.kind, x.fields) != (last[x.name].kind, last[x.name].fields) for x in records):
+        return None
+    return {**entries, **{each: each for each in map(_comment_in, lines) if each}}
+
+
+def is_comment(name: bytes) -> bool:
+    """Whether a name from ``entries_and_comments`` is not an entry's."""
+    return name.startswith(b"#")
 
 
 def unreadable_in(path: bytes, content: bytes) -> list[bytes]:
@@ -82,15 +115,14 @@ def with_entries(path: bytes, content: bytes, changes: Changes) -> bytes:
         return content
     syntax = kind_of(path).syntax
     if syntax is Syntax.SECTIONS:
-        # The first word of a broken header, as in "pbs backups", is not its name.
-        sections = [
-            (each.name if each.type or each.has_valid_header else b"", each.text)
-            for each in sections_of(content)
-        ]
+        sections = [(_name_of_section(each), each.text) for each in sections_of(content)]
         return _replaced(sections, changes, b"\n\n")
     if syntax is Syntax.USERS:
-        records = {x: users.record_of(x, text) if text else None for x, text in changes.items()}
-        return users.with_records(content, records)
+        entries = {name: text for name, text in changes.items() if not is_comment(name)}
+        records = {x: users.record_of(x, text) if text else None for x, text in entries.items()}
+        content = users.with_records(content, records)
+        comments = {name: text for name, text in changes.items() if is_comment(name)}
+        return _with_lines(content, comments, _comment_in)
     if any(is_json(path, text or b"") for text in (content, *changes.values())):
         factors = _factors(content)
         for name, text in changes.items():
@@ -98,8 +130,7 @@ def with_entries(path: bytes, content: bytes, changes: Changes) -> bytes:
             if text is not None and is_json(path, text):
                 factors["users"][name.decode()] = json.loads(text)
         return json.dumps(factors).encode()
-    lines = [(name_of_line(path, line), line) for line in re.findall(rb".*\n|.+", content)]
-    return _replaced(lines, {x: text and text + b"\n" for x, text in changes.items()}, b"\n")
+    return _with_lines(content, changes, lambda x: name_of_line(path, x) or _comment_in(x))
 
 
 def meaning_of(path: bytes, text: bytes) -> Hashable:
@@ -137,6 +168,23 @@ def login_of(path: bytes, name: bytes, text: bytes) -> bytes | None:
 def name_of_line(path: bytes, line: bytes) -> bytes:
     """Return the name of the entry in a file with one per line; nothing if the line has none."""
     return _NAME_OF_LINE[kind_of(path).syntax](line.strip()) if is_significant(line) else b""
+
+
+def _name_of_section(section: Section) -> bytes:
+    """The first word of a broken header, as in "pbs backups", is not its name."""
+    if section.type or section.has_valid_header:
+        return section.name
+    has_only_comments = not any(map(is_significant, section.text.split(b"\n")))
+    return _LAST_COMMENTS if has_only_comments and section.text.strip() else b""
+
+
+def _comment_in(line: bytes) -> bytes:
+    return b"" if is_significant(line) else line.strip()
+
+
+def _with_lines(content: bytes, changes: Changes, name_of: Callable[[bytes], bytes]) -> bytes:
+    lines = [(name_of(line), line) for line in re.findall(rb".*\n|.+", content)]
+    return _replaced(lines, {x: text and text + b"\n" for x, text in changes.items()}, b"\n")
 
 
 def _replaced(pieces: list[tuple[bytes, bytes]], changes: Changes, separator: bytes) -> bytes:

@@ -24,19 +24,6 @@ LINE: Final = "(line)"
 
 _HEADING: Final = re.compile(rb"\[[^\]]*\]")
 _SETTING: Final = re.compile(rb"([A-Za-z][\w.-]*+(?: [a-z]++){0,9})\s*+[:=]\s*+(.*)")
-_FIELDS: Final = {
-    b"user": ("", "enable", "expire", "firstname", "lastname", "email", "comment", "keys"),
-    b"token": ("", "expire", "privsep", "comment"),
-    b"group": ("", "comment"),
-    b"pool": ("", "comment"),
-    b"role": ("", "privs"),
-    b"guest": ("pool", ""),
-    b"acl": ("propagate", "", "", ""),
-    b"member": ("", ""),
-    b"storage": ("", ""),
-    b"network": ("", ""),
-}
-"""The keys of a record's fields in user.cfg. A field without one is part of the record's name."""
 
 _Setting = tuple[str, str, str]
 """An entry, a key, and one of its values."""
@@ -183,7 +170,7 @@ def _settings_of_section(text: bytes) -> Iterator[tuple[str, bytes]]:
 
 
 def _settings_of_record(record: users.Record) -> Iterator[tuple[str, bytes]]:
-    keys = _FIELDS[record.kind]
+    keys = users.FIELD_KEYS[record.kind]
     for place, value in enumerate(record.fields):
         key = keys[place] if place < len(keys) else f"field {place + 2}"
         if key and value:

@@ -9,9 +9,10 @@ from typing import Final, NamedTuple
 from pmxcfs.core.pve import references
 from pmxcfs.core.pve.entries import entries_of, guests_of
 from pmxcfs.core.pve.files import HA_RESOURCES, SDN_FABRICS, STORAGES, TABLE, Syntax, kind_of
+from pmxcfs.core.pve.guest_config import DISK
 from pmxcfs.core.pve.guests import guest_of
 from pmxcfs.core.pve.sections import Section, sections_of, seen_by_proxmox
-from pmxcfs.core.pve.users import Record
+from pmxcfs.core.pve.users import Record, record_of
 from pmxcfs.core.tree.guests import parse_guest_path
 
 USERS: Final = b"user.cfg"
@@ -47,6 +48,9 @@ _OBJECTS_OF_ACL: Final = {
     b"/storage/": STORAGE,
     b"/access/groups/": "group",
 }
+_OWNER_OF_SECRET: Final = {Syntax.PASSWORDS: "user", Syntax.TOKENS: "token"}
+_DEFINING_RECORDS: Final = (b"user", b"token", b"group", b"pool", b"role")
+_BASE_DISK: Final = re.compile(rb"(?m)^" + DISK + rb"[^,\n]*\bbase(?:vol)?-(\d+)-")
 _FILE_ON_STORAGE: Final = re.compile(r"([\w.-]+):(iso|snippets|import)/")
 
 
@@ -166,9 +170,29 @@ def needs_of_entry(path: bytes, name: bytes, text: bytes) -> set[Need]:
     return needs | {*_needs_of_section(path, section)}
 
 
-def needs_of_record(record: Record) -> list[Need]:
-    """Return what a record of user.cfg refers to. Proxmox VE tolerates its absence."""
-    return [Need(*each) for each in _objects_of_record(record)]
+def objects_named_by(path: bytes, name: bytes, text: bytes) -> set[tuple[str, bytes]]:
+    """Return what an entry needs, and what it refers to although Proxmox VE works without it."""
+    objects = {(each.what, each.name) for each in needs_of_entry(path, name, text)}
+    syntax = kind_of(path).syntax
+    if syntax is Syntax.USERS:
+        objects.update(_objects_of_record(record_of(name, text)))
+    elif syntax in _OWNER_OF_SECRET:
+        objects.add((_OWNER_OF_SECRET[syntax], name))
+    return objects
+
+
+def object_defined_by(path: bytes, name: bytes, text: bytes) -> tuple[str, bytes] | None:
+    """Return the kind and the name by which other entries refer to an entry, if they can."""
+    kind = kind_of(path)
+    if kind.syntax is not Syntax.USERS:
+        return (kind.defines, name) if kind.defines else None
+    record = record_of(name, text)
+    return (record.kind.decode(), record.fields[0]) if record.kind in _DEFINING_RECORDS else None
+
+
+def templates_named_by(guest: bytes) -> set[bytes]:
+    """Return the VMIDs of the templates on whose disks a linked clone is based."""
+    return set(_BASE_DISK.findall(guest))
 
 
 def _objects_of_record(record: Record) -> list[tuple[str, bytes]]:

@@ -25,6 +25,20 @@ LINE_OF_ITEM: Final = {
 }
 """The type of line that lists each kind of item."""
 
+FIELD_KEYS: Final = {
+    b"user": ("", "enable", "expire", "firstname", "lastname", "email", "comment", "keys"),
+    b"token": ("", "expire", "privsep", "comment"),
+    b"group": ("", "comment"),
+    b"pool": ("", "comment"),
+    b"role": ("", "privs"),
+    b"guest": ("pool", ""),
+    b"acl": ("propagate", "", "", ""),
+    b"member": ("", ""),
+    b"storage": ("", ""),
+    b"network": ("", ""),
+}
+"""The keys of a record's fields. A field without one is part of the record's name."""
+
 
 class Record(NamedTuple):
     """One statement of user.cfg.

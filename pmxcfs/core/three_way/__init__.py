@@ -8,11 +8,11 @@ This package is pure: trees go in, and merged files and conflicts come out.
 A conflict costs an operator five minutes, but a wrong merge is found weeks later. So a change is
 merged only if it is certain, and everything else is reported as a conflict:
 
-1. The trees are split into *parts* that are meaningful by themselves: a guest, a section of
-   ``storage.cfg``, a permission in ``user.cfg``, an option, or else a whole file.
-2. A part that the kept tree has changed is a *step*. A step conflicts if its base is unknown, or if
-   the cluster has changed the same part, unless the two changed independent settings or lines.
-3. Parts depend on each other, so a step also conflicts in these cases:
+1. The trees are split into pieces that are meaningful by themselves: a guest, an entry such as a
+   section of ``storage.cfg`` or a permission in ``user.cfg``, an option, or else a whole file.
+2. A piece that the kept tree has changed is a *step*. A step conflicts if its base is unknown, or
+   if the cluster has changed the same piece, unless the two changed independent settings or lines.
+3. Pieces depend on each other, so a step also conflicts in these cases:
 
    - It refers to something that would differ between the result and the kept tree. For example, it
      grants a permission to a user whom the cluster has removed.
@@ -25,14 +25,14 @@ Modules:
 - ``dependencies.py``: the conflicts between steps
 - ``results.py``: merged files, conflicts and their reasons
 - ``files.py``: the files of the three trees side by side, also if the base is not known exactly
-- ``parts.py``: parts, and files with sections
-- ``settings.py``: which settings of one section or user are independent
-- ``references.py``: the objects and resources that each part defines, refers to or uses
-- ``user_cfg.py``, ``line_formats.py``, ``guests.py``: ``user.cfg``, files with one entry per line,
-  and guests
+- ``by_entry.py``, ``options.py``: the files that are merged entry by entry, or option by option
+- ``settings.py``: combines the independent settings of one section or user
+- ``references.py``: the objects and resources that each piece defines, refers to or uses
+- ``guests.py``: what a guest's file allows
 - ``text.py``: line-based merges and diffs
 
-The table in ``pmxcfs.core.pve`` says which format a file has.
+The table in ``pmxcfs.core.pve`` says which format a file has, and its ``entries`` splits and
+assembles the file.
 
 Outside this package, ``replication/divergence/`` finds the version at which two trees diverged,
 ``tree/comparison.py`` checks it and rewinds a tree to it, ``storage/kept/`` stores trees and bases,

@@ -8,35 +8,37 @@ from typing import Final
 from pmxcfs.core.pve.files import pair_of
 from pmxcfs.core.three_way.files import Versions
 from pmxcfs.core.three_way.guests import is_one_guest
-from pmxcfs.core.three_way.parts import Part, is_covered_by
-from pmxcfs.core.three_way.references import ObjectRef, spellings
+from pmxcfs.core.three_way.references import Links, ObjectRef, spellings
 from pmxcfs.core.three_way.results import ConflictReason, Removals, Veto
 
-NO_PART: Final = Part(b"", b"", ())
+_NO_LINKS: Final = Links()
 
 
 @dataclass(slots=True, eq=False)
 class Divergence:
     """A section, entry or whole file that differs between the two sides of a split brain.
 
-    ``base`` is its version in the merge base, ``kept`` in the kept tree, and ``current``
-    in the cluster.
+    ``base`` has the links of its version in the merge base, ``kept`` those in the kept tree, and
+    ``current`` those in the cluster. Each is None if that tree lacks it.
 
     Attributes:
+        name: the entry's name; empty for a whole file.
         is_step: whether there is something to merge: a change by the losing side that the cluster
             lacks.
         reason: why that change cannot be merged; None if it can.
-        combined: a version with the changes of both sides, if they are independent.
+        combined: the entry's text with the changes of both sides, if they are independent.
     """
 
     versions: Versions
-    base: Part | None
-    kept: Part | None
-    current: Part | None
+    name: bytes
+    base: Links | None
+    kept: Links | None
+    current: Links | None
+    is_changed_in_cluster: bool
     is_step: bool
     reason: ConflictReason | None = None
     thing: ObjectRef | None = None
-    combined: Part | None = None
+    combined: bytes | None = None
     objection: str | None = None
 
     @property
@@ -44,19 +46,14 @@ class Divergence:
         """Whether the losing side's change is merged."""
         return self.is_step and self.reason is None
 
-    @property
-    def label(self) -> bytes:
-        """The name of the section or entry; empty for a whole file."""
-        return next(part.label for part in (self.kept, self.current, self.base) if part)
-
-    def claims_of(self, side: Part | None) -> frozenset[ObjectRef]:
+    def claims_of(self, side: Links | None) -> frozenset[ObjectRef]:
         """Return the resources that one side's change claims, such as a VLAN tag or an added disk.
 
         If both sides of the merge claim the same resource, their changes conflict. ``side`` is the
         section or entry as one side has it; None if that side removed it.
         """
-        before = self.base or NO_PART
-        after = side or NO_PART
+        before = self.base or _NO_LINKS
+        after = side or _NO_LINKS
         return after.claims | (before.holds ^ after.holds)
 
     def hold_back(self, reason: ConflictReason, thing: ObjectRef | None = None) -> None:
@@ -103,7 +100,7 @@ def _hold_back_renewed_keys(differences: Sequence[Divergence]) -> None:
 
 def _hold_back_contested_claims(differences: Sequence[Divergence]) -> None:
     """Hold a change back if one side claims a resource that the other claims or refers to."""
-    in_cluster = [each for each in differences if not is_covered_by(each.current, each.base)]
+    in_cluster = [each for each in differences if each.is_changed_in_cluster]
     named_in_cluster = {name for each in in_cluster if each.current for name in each.current.names}
     claimants: defaultdict[ObjectRef, set[Divergence]] = defaultdict(set)
     for each in in_cluster:
@@ -112,9 +109,9 @@ def _hold_back_contested_claims(differences: Sequence[Divergence]) -> None:
     for step in _taken(differences):
         claims = step.claims_of(step.kept)
         contested = set(claims & named_in_cluster)
-        for thing in claims | (step.kept or NO_PART).names:
+        for thing in claims | (step.kept or _NO_LINKS).names:
             rivals = claimants[thing]
-            if step.combined:  # a part with the changes of both sides is not its own rival
+            if step.combined:  # an entry with the changes of both sides is not its own rival
                 rivals = rivals - {step}
             if rivals:
                 contested.add(thing)
@@ -125,8 +122,7 @@ def _hold_back_contested_claims(differences: Sequence[Divergence]) -> None:
 def _hold_back_vetoed(differences: Sequence[Divergence], vetoes: Collection[Veto]) -> None:
     by_subject = {(veto.path, veto.entry): veto for veto in vetoes}
     for step in _taken(differences):
-        parts = (part for part in (step.kept, step.current) if part)
-        for entry in (None, *(part.entry for part in parts)):
+        for entry in (None, step.name):
             if veto := by_subject.get((step.versions.path, entry)):
                 reason = (
                     ConflictReason.AWAITS_REMOVALS
@@ -178,7 +174,7 @@ def _propagate_conflicts(
         disputed = _disputed_objects(unmerged)
         in_use = {name for each in unmerged if each.current for name in each.current.names}
         for step in steps:
-            names = {name for part in (step.kept, step.current) if part for name in part.names}
+            names = {name for side in (step.kept, step.current) if side for name in side.names}
             names |= step.claims_of(step.kept)
             if doubtful := [name for name in names if name in disputed]:
                 step.hold_back(naming, disputed[min(doubtful)])
@@ -193,8 +189,8 @@ def _disputed_objects(unmerged: Sequence[Divergence]) -> dict[ObjectRef, ObjectR
     disputed: dict[ObjectRef, ObjectRef | None] = {}
     for each in unmerged:
         if _is_disputed(each):
-            for part in filter(None, (each.kept, each.current)):
-                disputed |= dict.fromkeys(spellings(part.defines), part.defines)
+            for side in filter(None, (each.kept, each.current)):
+                disputed |= dict.fromkeys(spellings(side.defines), side.defines)
         if each.reason is not None:
             disputed |= {claim: claim for claim in each.claims_of(each.kept)}
     return disputed

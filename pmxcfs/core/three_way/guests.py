@@ -1,6 +1,7 @@
 """Says what a guest's file allows a merge to do."""
 
-from pmxcfs.core.pve.guests import guest_of, is_same_guest, lock_of
+from pmxcfs.core.pve.guests import guest_of, lock_of
+from pmxcfs.core.pve.succession import Succession
 from pmxcfs.core.three_way.files import File
 
 
@@ -13,9 +14,12 @@ def is_one_guest(one: File | None, other: File | None) -> bool:
     """Whether two files are certainly the same guest's, rather than merely sharing a VMID."""
     if one is None or other is None or one.guest is None or other.guest is None:
         return False
-    if (one.guest.vmid, one.guest.kind) != (other.guest.vmid, other.guest.kind):
-        return False
-    return one.content == other.content or bool(is_same_guest(one.content, other.content))
+    return one.key == other.key and _succession(one, other).is_certainly_same
+
+
+def is_other_guest(one: File, other: File) -> bool:
+    """Whether two files with one VMID certainly belong to different guests."""
+    return _succession(one, other).is_reused
 
 
 def is_node_independent(old: File, new: File) -> bool:
@@ -24,6 +28,11 @@ def is_node_independent(old: File, new: File) -> bool:
     Only such a change can be merged if the other side of the partition has migrated the guest.
     """
     return _ties_to_node(old) == _ties_to_node(new)
+
+
+def _succession(one: File, other: File) -> Succession:
+    """No history connects the two sides of a partition, so only the files can show a reuse."""
+    return Succession(one.path, one.content, other.path, other.content, was_created=False)
 
 
 def _ties_to_node(file: File) -> set[tuple[str, str, str]]:

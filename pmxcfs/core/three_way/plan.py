@@ -3,28 +3,34 @@
 ``kept`` is always the side that lost the synchronisation, and ``current`` the cluster. A conflict
 arises in one of three passes:
 
-1. within a file: ``_plan_part`` for a section or an entry, ``_plan_whole_file`` for all else;
+1. within a file: ``_plan_entry`` for a section or another entry, ``_plan_whole_file`` for all else;
 2. because a guest is in use: ``_protect_guest``;
 3. between changes that depend on each other: ``dependencies.mark_conflicts``.
 
 ``pmxcfs.tools.merge.planning`` checks the result as a whole, and turns it into a plan.
 """
 
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import zip_longest
-from typing import Final
+from typing import Final, NamedTuple
 
 from pmxcfs.core.pve.files import TICKET_KEY, Role, Syntax, is_ticket_key, kind_of
-from pmxcfs.core.pve.guests import is_same_guest
 from pmxcfs.core.pve.kept_on_rollback import united_ids
-from pmxcfs.core.pve.needs import GUEST
-from pmxcfs.core.three_way.dependencies import NO_PART, Divergence, mark_conflicts
+from pmxcfs.core.three_way.by_entry import (
+    entries_to_merge,
+    is_covered_by,
+    is_equivalent,
+    with_merged_entries,
+)
+from pmxcfs.core.three_way.dependencies import Divergence, mark_conflicts
 from pmxcfs.core.three_way.files import File, ThreeTrees, Versions
-from pmxcfs.core.three_way.guests import is_locked, is_node_independent, is_one_guest
-from pmxcfs.core.three_way.line_formats import AUTHORIZED_KEYS, KNOWN_HOSTS, OPTIONS, SECRETS
-from pmxcfs.core.three_way.parts import SECTIONS, Format, Part, is_covered_by
-from pmxcfs.core.three_way.references import held_by, names_and_claims
+from pmxcfs.core.three_way.guests import (
+    is_locked,
+    is_node_independent,
+    is_one_guest,
+    is_other_guest,
+)
+from pmxcfs.core.three_way.references import links_of_entry, links_of_file
 from pmxcfs.core.three_way.results import (
     Conflict,
     ConflictReason,
@@ -33,25 +39,23 @@ from pmxcfs.core.three_way.results import (
     Skipped,
     Veto,
 )
-from pmxcfs.core.three_way.settings import firewall_options_conflict
+from pmxcfs.core.three_way.settings import combined_entry, firewall_options_conflict
 from pmxcfs.core.three_way.text import merged_text
-from pmxcfs.core.three_way.user_cfg import USERS
 from pmxcfs.core.tree.entry import split
 from pmxcfs.core.tree.paths import CLUSTER_ID, MERGED_TREES, is_merged
 
-_FORMATS: Final = {
-    Syntax.SECTIONS: SECTIONS,
-    Syntax.USERS: USERS,
-    Syntax.OPTIONS: OPTIONS,
-    Syntax.PASSWORDS: SECRETS,
-    Syntax.TOKENS: SECRETS,
-    Syntax.AUTHORIZED_KEYS: AUTHORIZED_KEYS,
-    Syntax.KNOWN_HOSTS: KNOWN_HOSTS,
-}
 _MERGED_BY_LINE: Final = (Syntax.TEXT, Syntax.FIREWALL, Syntax.CRON)
 
 _OWN_FILES: Final = (CLUSTER_ID, MERGED_TREES)
 """The files that pmxcfs writes itself. A plan does not mention them."""
+
+
+class _Entries(NamedTuple):
+    """The texts of one file's entries by name, in each of the three trees."""
+
+    base: Mapping[bytes, bytes]
+    kept: Mapping[bytes, bytes]
+    current: Mapping[bytes, bytes]
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,13 +67,13 @@ class _FilePlan:
         differences: the sections or entries in which the two sides differ.
         whole: the complete file to write if nothing conflicts. It is the cluster's unchanged file
             if the result has to be assembled from ``differences``.
+        entries: None if the file is merged as a whole.
     """
 
     versions: Versions
     differences: list[Divergence]
     whole: File | None
-    format: Format | None = None
-    current_parts: dict[bytes, Part] | None = None
+    entries: _Entries | None = None
 
     def result(self) -> File | None:
         """Return the file as it will be after the merge; None if it will not exist."""
@@ -78,12 +82,12 @@ class _FilePlan:
         # ``whole`` equals the cluster's file if no complete result was worked out in advance.
         if self.whole != versions.current and all(step.is_taken for step in steps):
             return self.whole
-        # Assemble the result from the cluster's parts and the changes that can be merged.
-        taken = {step.label: step.combined or step.kept for step in steps if step.is_taken}
-        if self.format is None or not taken:
+        taken = [step for step in steps if step.is_taken]
+        if self.entries is None or not taken:
             return versions.current
-        parts = {**(self.current_parts or {}), **taken}
-        return File(versions.path, self.format.join(filter(None, parts.values())))
+        changes = {x.name: x.combined or self.entries.kept.get(x.name) for x in taken}
+        content = with_merged_entries(versions.path, _content(versions.current), changes)
+        return File(versions.path, content)
 
     def outcome(self) -> MergedFile:
         """Return the merged file, and its conflicts."""
@@ -96,9 +100,15 @@ class _FilePlan:
         for each in self.differences:
             if each.reason is None or each.reason is ConflictReason.EARLIER:
                 continue
-            old = each.base if versions.is_base_known else each.current
-            texts = ((old or NO_PART).text, (each.kept or NO_PART).text)
-            yield Conflict(each.reason, versions, each.label, texts, each.thing, each.objection)
+            texts = self._texts(each.name)
+            yield Conflict(each.reason, versions, each.name, texts, each.thing, each.objection)
+
+    def _texts(self, name: bytes) -> tuple[bytes, bytes]:
+        """Return the old text of an entry or the file, and the text in the kept tree."""
+        if self.entries is not None:
+            return self.entries.base.get(name, b""), self.entries.kept.get(name, b"")
+        old = self.versions.base if self.versions.is_base_known else self.versions.current
+        return _content(old), _content(self.versions.kept)
 
 
 def merge_files(
@@ -112,7 +122,7 @@ def merge_files(
     ``objection`` returns why the guest at a path must stay there, for example because it runs.
     """
     plans = [
-        _plan_by_parts(versions, trees) or _plan_whole_file(versions, trees)
+        _plan_by_entry(versions, trees) or _plan_whole_file(versions, trees)
         for versions, skipped in _differing_files(trees)
         if skipped is None
     ]
@@ -128,23 +138,6 @@ def skipped_files(trees: ThreeTrees) -> Iterator[tuple[bytes, Skipped]]:
         is_removed_temporary = skipped is Skipped.TEMPORARY and versions.kept is None
         if skipped is not None and versions.kept != versions.base and not is_removed_temporary:
             yield versions.path, skipped
-
-
-def is_equivalent(path: bytes, content: bytes, base: bytes) -> bool:
-    """Whether two versions of a file's content describe the same configuration.
-
-    Formatting and the order within unordered values, such as ``nodes a,b``, are ignored if the
-    file's format is known.
-    """
-    form = _FORMATS.get(kind_of(path).syntax)
-    if form is None:
-        return content == base
-    new = form.parse(path, content)
-    old = form.parse(path, base)
-    if new is None or old is None:
-        return content == base
-    pairs = zip_longest(new.values(), old.values())
-    return all(is_covered_by(one, other) and is_covered_by(other, one) for one, other in pairs)
 
 
 # Planning the changes within one file.
@@ -172,29 +165,28 @@ def _is_ignored(path: bytes) -> bool:
     return role is Role.RUNTIME or not is_merged(path)
 
 
-def _plan_by_parts(versions: Versions, trees: ThreeTrees) -> _FilePlan | None:
-    """Plan a file's merge part by part, such as by section; None if that is not possible.
+def _plan_by_entry(versions: Versions, trees: ThreeTrees) -> _FilePlan | None:
+    """Plan a file's merge entry by entry; None if that is not possible.
 
     For example, it is not possible if the file cannot be parsed, or was removed or renamed.
     """
     path = versions.path
-    form = _FORMATS.get(kind_of(path).syntax)
-    if form is None or not versions.is_base_known:
+    if not versions.is_base_known:
         return None
     if _is_removed_or_renamed(versions) or not _is_path_available(versions.kept, versions, trees):
         return None
-    base = form.parse(path, _content(versions.base))
-    kept = form.parse(path, _content(versions.kept))
-    current = form.parse(path, _content(versions.current))
+    base = entries_to_merge(path, _content(versions.base))
+    kept = entries_to_merge(path, _content(versions.kept))
+    current = entries_to_merge(path, _content(versions.current))
     if base is None or kept is None or current is None:
         return None
     differences = [
-        _plan_part(versions, form, base.get(label), kept.get(label), current.get(label))
-        for label in kept | current | base
-        if not is_covered_by(kept.get(label), current.get(label))
+        _plan_entry(versions, name, base.get(name), kept.get(name), current.get(name))
+        for name in {**kept, **current, **base}
+        if not is_covered_by(path, kept.get(name), current.get(name))
     ]
     whole = versions.kept if _is_only_changed_in_kept_tree(versions) else versions.current
-    return _FilePlan(versions, differences, whole, form, current)
+    return _FilePlan(versions, differences, whole, _Entries(base, kept, current))
 
 
 def _is_removed_or_renamed(versions: Versions) -> bool:
@@ -212,14 +204,19 @@ def _is_only_changed_in_kept_tree(versions: Versions) -> bool:
     return not is_equivalent(versions.path, _content(versions.kept), versions.base.content)
 
 
-def _plan_part(
-    versions: Versions, form: Format, base: Part | None, kept: Part | None, current: Part | None
+def _plan_entry(
+    versions: Versions, name: bytes, base: bytes | None, kept: bytes | None, current: bytes | None
 ) -> Divergence:
     """Decide about one section or entry in which the two sides differ."""
-    step = Divergence(versions, base, kept, current, is_step=True)
-    if is_covered_by(kept, base):  # only the cluster has changed it
+    path = versions.path
+    old, ours, theirs = (
+        None if text is None else links_of_entry(path, name, text) for text in (base, kept, current)
+    )
+    is_changed_in_cluster = not is_covered_by(path, current, base)
+    step = Divergence(versions, name, old, ours, theirs, is_changed_in_cluster, is_step=True)
+    if is_covered_by(path, kept, base):  # only the cluster has changed it
         return replace(step, is_step=False)
-    if is_covered_by(current, base):  # only the kept tree has changed it
+    if not is_changed_in_cluster:  # only the kept tree has changed it
         return step
     if kept is None:
         return replace(step, reason=ConflictReason.REMOVED_HERE)
@@ -227,10 +224,10 @@ def _plan_part(
         return replace(step, reason=ConflictReason.REMOVED_IN_CLUSTER)
     if base is None:  # both sides have added it
         return replace(step, reason=ConflictReason.BOTH)
-    combined = form.combine(versions.path, base, kept, current)
+    combined = combined_entry(path, name, base, kept, current)
     if combined is None:
         return replace(step, reason=ConflictReason.BOTH)
-    return replace(step, combined=combined, is_step=not is_covered_by(combined, current))
+    return replace(step, combined=combined, is_step=not is_covered_by(path, combined, current))
 
 
 def _plan_whole_file(versions: Versions, trees: ThreeTrees) -> _FilePlan:
@@ -240,11 +237,17 @@ def _plan_whole_file(versions: Versions, trees: ThreeTrees) -> _FilePlan:
     side of the split brain, and the cluster.
     """
     outcome = _merge_whole_file(versions, trees)
+    base, kept, current = (
+        None if file is None else links_of_file(file, versions.base)
+        for file in (versions.base, versions.kept, versions.current)
+    )
     difference = Divergence(
         versions,
-        base=_as_part(versions.base, versions.base),
-        kept=_as_part(versions.kept, versions.base),
-        current=_as_part(versions.current, versions.base),
+        b"",
+        base,
+        kept,
+        current,
+        is_changed_in_cluster=versions.current != versions.base,
         is_step=outcome != versions.current,
     )
     if isinstance(outcome, ConflictReason):
@@ -321,11 +324,7 @@ def _protect_guest(plan: _FilePlan, objection: Callable[[bytes], str | None]) ->
     after = plan.whole
     if before is None or before.guest is None:
         return
-    if (
-        after is None
-        or after.path != before.path
-        or is_same_guest(before.content, after.content) is False
-    ):
+    if after is None or after.path != before.path or is_other_guest(before, after):
         (difference,) = plan.differences
         difference.objection = objection(before.path)
         if difference.objection is not None:
@@ -368,14 +367,6 @@ def _changed_value(base: bytes, kept: bytes, current: bytes) -> bytes | None:
 
 def _content(file: File | None) -> bytes:
     return b"" if file is None else file.content
-
-
-def _as_part(file: File | None, base: File | None) -> Part | None:
-    if file is None:
-        return None
-    defines = None if file.guest is None else (GUEST, b"%d" % file.guest.vmid)
-    names, claims = names_and_claims(file, base)
-    return Part(b"", file.content, (file.path, file.content), defines, names, claims, held_by(file))
 
 
 def _is_path_available(file: File | None, versions: Versions, trees: ThreeTrees) -> bool:

@@ -11,19 +11,19 @@ side removes a disk, and the other side attaches that disk to another guest.
 
 All of these are also found in files that are not well formed.
 
-Any word in the value of a guest's or a section's setting counts as a reference to a storage, realm,
-mapping, CPU model, HA group or SDN object of that name, which may cause a needless conflict.
-Comments, tags, a guest's own name, a storage's ``content`` and the components of paths do not
-count.
+The references are those of ``pmxcfs.core.pve.needs``. In addition, any word in the value of a
+guest's or a section's setting counts as a reference to a storage, realm, mapping, CPU model, HA
+group or SDN object of that name, which may cause a needless conflict. Comments, tags, a guest's own
+name, a storage's ``content`` and the components of paths do not count.
 """
 
 import re
 from collections import Counter
 from collections.abc import Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 from pmxcfs.core.pve import firewalls
-from pmxcfs.core.pve.entries import entries_of
+from pmxcfs.core.pve.entries import entries_of, is_comment
 from pmxcfs.core.pve.files import (
     PLACEMENT_OF_GUEST,
     RULES_OF_GUEST,
@@ -32,11 +32,15 @@ from pmxcfs.core.pve.files import (
     kind_of,
     owner_of,
 )
-from pmxcfs.core.pve.guest_config import DISK
 from pmxcfs.core.pve.guests import guest_of
-from pmxcfs.core.pve.needs import GUEST, HA_RESOURCE, needs_of_entry
+from pmxcfs.core.pve.needs import (
+    GUEST,
+    HA_RESOURCE,
+    object_defined_by,
+    objects_named_by,
+    templates_named_by,
+)
 from pmxcfs.core.pve.sections import by_name
-from pmxcfs.core.pve.users import records_in
 from pmxcfs.core.three_way.files import File
 
 ObjectRef = tuple[str, bytes]
@@ -55,10 +59,7 @@ _PREFIXES: Final = {kind.defines: kind.prefix.encode() for kind in TABLE}
 
 _NAMED_BY_CRON: Final = dict.fromkeys((GUEST, _WORD), rb"\bvzdump (.*)")
 _NAMED_BY_SECTIONS: Final = {_WORD: rb"^[ \t]+(?!content\b|comment\b)\S+[ \t]+(.*\S)"}
-_NAMED_BY_GUESTS: Final = {
-    _WORD: rb"^(?!name:|hostname:|tags:|lock:)[\w.]+:(.*)",
-    GUEST: rb"^" + DISK + rb"[^,\n]*\bbase(?:vol)?-(\d+)-",  # the template of a linked clone
-}
+_NAMED_BY_GUESTS: Final = {_WORD: rb"^(?!name:|hostname:|tags:|lock:)[\w.]+:(.*)"}
 _NAME_PATTERNS: Final = {
     **dict.fromkeys(_KINDS_WITH_VMID, rb"\d+"),
     _WORD: rb"(?<![\w./-])\w[\w.-]*(?![\w./=-])",  # neither a key, nor a part of a path
@@ -67,12 +68,47 @@ _NAME_PATTERNS: Final = {
 _FIREWALL_NAME: Final = re.compile(rb"[+!]?(?:\w+/)?([a-z][\w-]*)")
 
 
-def names_in(path: bytes, text: bytes) -> frozenset[ObjectRef]:
+class Links(NamedTuple):
+    """How one version of an entry or a file is connected to the rest of its tree.
+
+    Attributes:
+        defines: the object that it defines, such as a storage or a user.
+        names: the objects that it refers to.
+        claims: resources that it uses exclusively, such as a VLAN tag. Two changes conflict if they
+            come from different sides of the merge, and claim the same one.
+        holds: things that belong to it, such as a guest's disks. Two changes conflict if they come
+            from different sides, and each adds or removes the same one.
+    """
+
+    defines: ObjectRef | None = None
+    names: frozenset[ObjectRef] = frozenset()
+    claims: frozenset[ObjectRef] = frozenset()
+    holds: frozenset[ObjectRef] = frozenset()
+
+
+def links_of_entry(path: bytes, name: bytes, text: bytes) -> Links:
+    """Return the links of an entry. A comment has none."""
+    if is_comment(name):
+        return Links()
+    names = _names_in(path, text, {name: text})
+    return Links(object_defined_by(path, name, text), names, _claims_in(path, text))
+
+
+def links_of_file(file: File, base: File | None) -> Links:
+    """Return the links of a file that is merged as a whole. ``base`` is its merge base."""
+    defines = None if file.guest is None else (GUEST, b"%d" % file.guest.vmid)
+    return Links(defines, *_names_and_claims(file, base), _held_by(file))
+
+
+def _entries_in(file: File) -> Mapping[bytes, bytes]:
+    if kind_of(file.path).syntax is Syntax.SECTIONS:  # also those after a missing empty line
+        return {name: each.text for name, each in by_name(file.content).items()}
+    return entries_of(file.path, file.content)
+
+
+def _names_in(path: bytes, text: bytes, entries: Mapping[bytes, bytes]) -> frozenset[ObjectRef]:
     """Return the objects that these lines of a file refer to, such as users and storages."""
-    entries = entries_of(path, text).items()
-    if kind_of(path).syntax is Syntax.SECTIONS:  # also those after a missing empty line
-        entries = {name: each.text for name, each in by_name(text).items()}.items()
-    names = {(x.what, x.name) for entry in entries for x in needs_of_entry(path, *entry)}
+    names = {each for entry in entries.items() for each in objects_named_by(path, *entry)}
     if kind_of(path).syntax is Syntax.CRON:
         names |= _find_objects(_NAMED_BY_CRON, text)
     if owner := owner_of(path):
@@ -96,7 +132,7 @@ def spellings(thing: ObjectRef | None) -> set[ObjectRef]:
     return {thing, (_WORD, _PREFIXES[kind] + name)}
 
 
-def claims_in(path: bytes, text: bytes) -> frozenset[ObjectRef]:
+def _claims_in(path: bytes, text: bytes) -> frozenset[ObjectRef]:
     """Return the resources that ``text`` uses and that must not be shared, such as VLAN tags.
 
     ``text`` is the content of the file at ``path``, or one section of it.
@@ -107,7 +143,7 @@ def claims_in(path: bytes, text: bytes) -> frozenset[ObjectRef]:
     return _find_objects({claim.what: claim.pattern.encode()}, text)
 
 
-def names_and_claims(
+def _names_and_claims(
     file: File, base: File | None
 ) -> tuple[frozenset[ObjectRef], frozenset[ObjectRef]]:
     """Return the objects that a file refers to, and the resources that it reserves.
@@ -118,14 +154,15 @@ def names_and_claims(
     old = b"" if base is None else base.content
     if file.guest is not None:
         is_moved = base is not None and base.path != file.path
-        new_lines = set(file.content.split(b"\n")) - set(old.split(b"\n"))
-        names = _find_objects(_NAMED_BY_GUESTS, b"\n".join(new_lines))
+        new_lines = b"\n".join(set(file.content.split(b"\n")) - set(old.split(b"\n")))
+        names = _find_objects(_NAMED_BY_GUESTS, new_lines)
+        names |= {(GUEST, vmid) for vmid in templates_named_by(new_lines)}
         if is_moved:
             return names, frozenset([(PLACEMENT_OF_GUEST, b"%d" % file.guest.vmid)])
         return names, frozenset()
-    names = names_in(file.path, file.content)
+    names = _names_in(file.path, file.content, _entries_in(file))
     if kind_of(file.path).syntax is not Syntax.FIREWALL:
-        return names, claims_in(file.path, file.content)
+        return names, _claims_in(file.path, file.content)
     gained = Counter(firewalls.used_in(file.content)) - Counter(firewalls.used_in(old))
     used = (found[1] for each in gained if (found := _FIREWALL_NAME.match(each)))
     scopes = (b"", _scope_of(file))
@@ -133,7 +170,7 @@ def names_and_claims(
     return names, frozenset()
 
 
-def held_by(file: File) -> frozenset[ObjectRef]:
+def _held_by(file: File) -> frozenset[ObjectRef]:
     """Return the objects that a file owns.
 
     A guest's configuration owns its disks. Any other file owns the objects that it defines, such as
@@ -141,16 +178,9 @@ def held_by(file: File) -> frozenset[ObjectRef]:
     """
     if file.guest is not None:
         return frozenset(("disk", x.encode()) for x in guest_of(file.content).exclusive_volumes)
-    # A file that cannot be parsed is merged as a whole, so it holds all objects that it defines.
-    if kind := kind_of(file.path).defines:
-        sections = by_name(file.content)
-        return frozenset(each for name in sections for each in spellings((kind, name)))
-    if kind_of(file.path).syntax is Syntax.USERS:
-        records = records_in(file.content).values()
-        kinds = (b"user", b"token", b"group", b"pool", b"role")
-        return frozenset((x.kind.decode(), x.fields[0]) for x in records if x.kind in kinds)
     if kind_of(file.path).syntax is not Syntax.FIREWALL:
-        return frozenset()
+        objects = (object_defined_by(file.path, *entry) for entry in _entries_in(file).items())
+        return frozenset(spelling for each in objects for spelling in spellings(each))
     defined = (name.removeprefix(b"+") for name in firewalls.defined_in(file.content))
     return frozenset((_FIREWALL, name + _scope_of(file)) for name in defined)
 

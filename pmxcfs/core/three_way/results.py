@@ -69,7 +69,7 @@ class Veto(NamedTuple):
 
     Attributes:
         path: the file's ``Versions.path``.
-        entry: the name of one section; None for the whole file.
+        entry: the name of one entry; None for the whole file.
         needs_removals: whether the change is safe once the kept tree's removals are applied too.
     """
 
@@ -85,7 +85,7 @@ class Conflict:
     Attributes:
         versions: the file in the merge base, on the losing side of the split brain, and as the
             cluster will have it after the merge.
-        label: the name of the conflicting section or entry; empty if the whole file conflicts.
+        name: the name of the conflicting entry or option; empty if the whole file conflicts.
         texts: its old text, and the text that the losing side gave it. The old text comes from the
             merge base, or from the cluster if the base is unknown.
         thing: the object that ``reason`` mentions, such as a user or a storage.
@@ -94,7 +94,7 @@ class Conflict:
 
     reason: ConflictReason
     versions: Versions
-    label: bytes
+    name: bytes
     texts: tuple[bytes, bytes]
     thing: ObjectRef | None
     objection: str | None = None

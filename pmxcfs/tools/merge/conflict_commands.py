@@ -164,7 +164,7 @@ def _resolution(conflict: Conflict, saved: Path, mountpoint: Path) -> _Suggestio
         copy = f"mkdir -p {quote_path(place.parent)} && {copy}"
     else:
         is_other_guest = current.guest is not None and not is_one_guest(kept, current)
-        if conflict.label or is_other_guest or is_locked(current) or kept.path != current.path:
+        if conflict.name or is_other_guest or is_locked(current) or kept.path != current.path:
             return _Suggestion(_EDIT, [f"${{EDITOR:-editor}} {target} {source}"])
     change = FileChange(conflict.versions.path, current.content if current else None, kept.content)
     return _Suggestion(_LOCKED if is_locked(kept) else _REPLACE, [copy], [change])

@@ -80,8 +80,8 @@ def decision_of(conflict: Conflict) -> Decision:
     """Return the decision to leave a conflicting change out."""
     versions = conflict.versions
     subject: Subject = versions.path
-    if conflict.label:
-        subject = EntryName(versions.path, conflict.label)
+    if conflict.name:
+        subject = EntryName(versions.path, conflict.name)
     elif conflict.reason is ConflictReason.NUMBER and versions.kept is not None:
         subject = versions.kept.key
     if conflict.objection is not None:

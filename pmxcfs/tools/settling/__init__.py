@@ -7,7 +7,7 @@ history gets the same objections from each of them.
 - ``settle`` runs the result check, holds back each version that offends, and repeats.
 - ``understood`` says which units may be replaced although the operator has not named them.
 - ``substitutes`` tells a revision that can replace a lost unit from the remnant of an accident.
-- ``vmids`` says whether a VMID has passed to another guest.
+- ``vmids`` finds when a VMID has passed to another guest, for ``pve.succession``.
 - ``consents`` finds the next command, by planning it.
 
 Source: docs/restore-rules.md.

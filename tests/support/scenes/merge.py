@@ -130,5 +130,5 @@ def reasons(plan):
 def merged_file(path, before, there, here):
     plan = merged([write(path, there)], [write(path, here)], [write(path, before)])
     return [change.after.decode() for change in plan.changes], [
-        conflict.label.decode() for conflict in plan.conflicts
+        conflict.name.decode() for conflict in plan.conflicts
     ]

@@ -36,7 +36,7 @@ from pmxcfs.core.log import get_logger
 from pmxcfs.core.storage.database import read_database, write_database
 from pmxcfs.core.storage.effects import Loss, StoreCommonTree
 from pmxcfs.core.storage.kept.encoding import decode_undos, encode_undos
-from pmxcfs.core.three_way.plan import is_equivalent
+from pmxcfs.core.three_way.by_entry import is_equivalent
 from pmxcfs.core.tree.comparison import Fork, Undo, rewound
 from pmxcfs.core.tree.entry import ROOT_INODE, Entry
 from pmxcfs.core.tree.index import tree_checksum

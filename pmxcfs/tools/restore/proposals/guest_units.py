@@ -20,6 +20,7 @@ from pmxcfs.core.pve.guests import (
     with_uid_of,
     without_backup_lock,
 )
+from pmxcfs.core.pve.succession import Succession
 from pmxcfs.core.pve.tasks import unlisted_changes
 from pmxcfs.core.terminal.output import printable
 from pmxcfs.tools.check.inventory import Inventory
@@ -28,7 +29,7 @@ from pmxcfs.tools.planner.plan import node_of, on_node
 from pmxcfs.tools.restore.proposals.evidence import LastChange
 from pmxcfs.tools.restore.proposals.selection import Scene, Unit
 from pmxcfs.tools.settling.substitutes import Orphans
-from pmxcfs.tools.settling.vmids import PLACEHOLDER_LOCKS, Succession
+from pmxcfs.tools.settling.vmids import PLACEHOLDER_LOCKS
 
 DESTROYING_TASKS: Final = frozenset({"qmdestroy", "vzdestroy"})
 CREATING_TASKS: Final = frozenset({"qmcreate", "vzcreate"})

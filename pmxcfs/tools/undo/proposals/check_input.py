@@ -6,12 +6,13 @@ from functools import cached_property
 from typing import Final
 
 from pmxcfs.core.pve.guests import guest_of
+from pmxcfs.core.pve.succession import Succession
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.check import Context, Finding, check_result
 from pmxcfs.tools.planner.decisions import Decision
 from pmxcfs.tools.planner.plan import FileChange, Files, files_after, places_of
 from pmxcfs.tools.settling.settle import Draft
-from pmxcfs.tools.settling.vmids import Succession, last_creation, without_earlier_guests
+from pmxcfs.tools.settling.vmids import last_creation, without_earlier_guests
 from pmxcfs.tools.timeline.recorded import ABSENT, BeforeRevision, Target, TargetState, ToRevision
 from pmxcfs.tools.undo.proposals.differences import Difference, Facts, guest_changes
 

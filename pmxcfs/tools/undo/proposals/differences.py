@@ -17,12 +17,13 @@ from pmxcfs.core.pve.guests import lock_of, with_uid_of
 from pmxcfs.core.pve.kept_on_rollback import united_ids
 from pmxcfs.core.pve.references import local_disks
 from pmxcfs.core.pve.sections import by_name
+from pmxcfs.core.pve.succession import Succession
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.core.tree.paths import CLUSTER_ID, COROSYNC_CONF
 from pmxcfs.tools.check import Ask, ask_nothing
 from pmxcfs.tools.planner import plan
 from pmxcfs.tools.settling.substitutes import Orphans
-from pmxcfs.tools.settling.vmids import Succession, last_creation
+from pmxcfs.tools.settling.vmids import last_creation
 from pmxcfs.tools.timeline.recorded import (
     ABSENT,
     DIRECTORY,

@@ -230,7 +230,7 @@ def test_section_merge_keeps_comments_and_order_and_skips_only_the_conflict():
     new = "nfs: new\n\tserver a\n\n"
     there = "dir: one\n\tpath /1\n\n" + two.replace("/2", "/a") + new
     here = one + two.replace("/2", "/b")
-    assert merged_file("storage.cfg", one + two, there, here) == ([here + new], ["section two"])
+    assert merged_file("storage.cfg", one + two, there, here) == ([here + new], ["two"])
 
 
 def test_mappings_are_sections_without_a_type():
@@ -245,6 +245,8 @@ def test_mappings_are_sections_without_a_type():
         ("storage.cfg", "dir: de\n\tpath /\ndir: next\n\tpath /\n"),
         ("storage.cfg", "dir: a\n\tpath /de\n\nnfs: a\n\tpath /\n"),
         ("user.cfg", "what:de:\n"),
+        ("user.cfg", "pool:de::100::\npool:other::100::\n"),
+        ("datacenter.cfg", "keyboard: de\n[section]\nkeyboard: en\n"),
     ],
 )
 def test_file_that_only_resembles_a_known_format_is_not_merged_by_parts(path, before):
@@ -252,17 +254,28 @@ def test_file_that_only_resembles_a_known_format_is_not_merged_by_parts(path, be
     assert merged_file(path, before, there, here) == ([], [""])
 
 
-def test_user_cfg_is_written_in_the_order_that_proxmox_needs_with_its_comments():
-    before = "# people\nuser:ann@pve:1:0::::::\n\n\n\n\nacl:1:/:ann@pve:Own,PVEAuditor:\n"
-    there = (
-        f"{before}user:bob@pve:1:0::::::\ntoken:bob@pve!t:0:1::\nacl:1:/:bob@pve:Own,PVEAuditor:"
-    )
-    here = f"{before}role:Own:VM.Audit:\npool:p::100:local:\ngroup:g:ann@pve::\n"
-    assert merged_file("user.cfg", before, there, here)[0][0].split("\n") == [
+def test_user_cfg_keeps_the_clusters_lines_and_gets_new_ones_where_proxmox_needs_them():
+    before = "# people\nuser:ann@pve:1:0::::::\n\nrole:Own:VM.Audit:\n\nacl:1:/:ann@pve:Own:\n"
+    there = f"{before}user:bob@pve:1:0::::::\ntoken:bob@pve!t:0:1::\nacl:1:/:bob@pve:Own:\n"
+    late = "acl:1:/:@g:Own:\ngroup:g:ann@pve::\n"  # Proxmox VE ignores this permission
+    assert merged_file("user.cfg", before, there, before + late)[0][0].split("\n") == [
         *("# people", "user:ann@pve:1:0::::::", "user:bob@pve:1:0::::::", "token:bob@pve!t:0:1::"),
-        *("", "group:g:ann@pve::", "", "pool:p::100:local:", "", "role:Own:VM.Audit:", ""),
-        *("acl:1:/:ann@pve,bob@pve:Own,PVEAuditor:", ""),
+        *("", "role:Own:VM.Audit:", "", "acl:1:/:ann@pve:Own:", *late.split()),
+        *("acl:1:/:bob@pve:Own:", ""),
     ]
+
+
+@pytest.mark.parametrize(
+    ("path", "one", "two"),
+    [
+        ("storage.cfg", "dir: a\n\tpath /a\n\n", "dir: b\n\tpath /b\n\n"),
+        ("user.cfg", "user:a@pve:1:0::::::\n", "user:b@pve:1:0::::::\n"),
+        ("priv/shadow.cfg", "a:x:\n", "b:y:\n"),
+    ],
+)
+def test_a_comment_outside_the_entries_is_merged(path, one, two):
+    result = merged_file(path, f"{one}# old\n", f"{one}# new\n", f"{two}{one}# old\n")
+    assert result == ([f"{two}{one}# new\n"], [])
 
 
 def test_the_vnets_of_a_pool_are_merged_like_its_storages():

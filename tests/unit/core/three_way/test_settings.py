@@ -31,6 +31,10 @@ def add(setting):
     return lambda text: f"{text[:-1]}\t{setting}\n\n"
 
 
+def option(line):
+    return lambda text: f"{text}{line}\n"
+
+
 @pytest.mark.parametrize("step", [1, -1])
 @pytest.mark.parametrize(
     ("path", "before", "one", "other"),
@@ -68,8 +72,8 @@ def test_independent_settings_are_combined_once(path, before, one, other, step):
         ("user.cfg", "user:a@pve:0:5::::::\n", replace(":0:", ":1:"), replace(":5:", ":0:")),
         ("user.cfg", "token:a@pve!t:0:1::\n", replace(":0:", ":5:"), replace(":1:", ":0:")),
         ("datacenter.cfg", "a: 1\n", replace("a: 1", "a: 2"), replace("a: 1", "")),
-        ("datacenter.cfg", "\n", add("migration: secure"), add("migration_unsecure: 1")),
-        ("nodes/one/config", "\n", add("acme: domains=a"), add("acmedomain0: a")),
+        ("datacenter.cfg", "", option("migration: secure"), option("migration_unsecure: 1")),
+        ("nodes/one/config", "", option("acme: domains=a"), option("acmedomain0: a")),
     ],
 )
 def test_dependent_settings_conflict(path, before, one, other, step):
@@ -100,7 +104,7 @@ def test_a_combination_that_proxmox_rejects_is_a_conflict_and_the_rest_is_merged
 
 def test_a_new_comment_in_a_section_is_not_dropped():
     there, here = STORAGE.replace("why", "because"), add("disable")(STORAGE)
-    assert merged_file("storage.cfg", STORAGE, there, here) == ([], ["section a"])
+    assert merged_file("storage.cfg", STORAGE, there, here) == ([], ["a"])
 
 
 def test_a_combined_section_does_not_refer_to_a_removed_storage():
@@ -112,7 +116,7 @@ def test_a_combined_section_does_not_refer_to_a_removed_storage():
 
 def test_one_conflicting_option_does_not_hold_back_the_others():
     result = merged_file("datacenter.cfg", "a: 1\nb: 1\n", "a: 2\nb: 2\n", "a: 3\nb: 1\n")
-    assert result == (["a: 3\nb: 2\n"], ["option a"])
+    assert result == (["a: 3\nb: 2\n"], ["a"])
 
 
 def key(name, options=""):
@@ -133,7 +137,7 @@ def test_a_key_that_the_cluster_restricted_or_revoked_is_a_conflict(before, here
 
 def test_known_hosts_are_merged_by_host():
     there, here = key("a", "one ") + key("b", "two "), key("c", "two ")
-    expected = ([here + key("a", "one ")], ["host two ssh-ed25519"])
+    expected = ([here + key("a", "one ")], ["two ssh-ed25519"])
     assert merged_file("priv/known_hosts", "", there, here) == expected
 
 
