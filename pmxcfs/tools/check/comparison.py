@@ -7,7 +7,7 @@ from enum import Enum, unique
 from typing import Final
 
 from pmxcfs.core.pve.answers import Verdicts
-from pmxcfs.core.pve.guests import is_same_guest
+from pmxcfs.core.pve.guests import Asset, is_same_guest
 from pmxcfs.core.pve.needs import Configuration
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.check.inventory import Inventory
@@ -131,6 +131,8 @@ class Context:
         is_single_file: whether the plan takes its content from a saved copy of one file. The other
             files of ``origin`` are then the present ones, and show no purpose.
         last: the last revision of each file that is missing or empty, by its last path.
+        cut_off: returns what the history shows a guest to have lost to an accident. Like the
+            content of a lost file's last revision, it may return without a confirmation.
         later_volumes: the volumes that a later revision than the plan's content has named.
         read: returns the errors that Proxmox's parsers find in files; None if they are not asked.
         read_warnings: returns their other complaints.
@@ -145,6 +147,7 @@ class Context:
     members: AbstractSet[str] = frozenset()
     origin: Files = field(default_factory=dict)
     last: Files = field(default_factory=dict)
+    cut_off: Callable[[int], AbstractSet[Asset]] = lambda _vmid: frozenset()
     read: Callable[[Files], Verdicts] | None = None
     read_warnings: Callable[[Files], Verdicts] = lambda _files: {}
     replaced: AbstractSet[int] = frozenset()

@@ -145,19 +145,22 @@ class _Check:
     def _returning(self, vmid: int, asset: Asset, before: bytes) -> _Findings:
         """Without any later version of a lost file, there is nothing that contradicts the asset."""
         needs_proof = bool(before.strip()) and not self._is_newer
+        cut_off = self._trees.context.cut_off
         if asset.kind is not AssetKind.VOLUME:
-            if needs_proof and asset not in guest_of(before).assets:
+            if needs_proof and asset not in guest_of(before).assets and asset not in cut_off(vmid):
                 yield Kind.WARNING, _reason_for(asset, Finding.ASSET_UNCONFIRMED), str(asset)
             return
         path = self._trees.after.places[vmid]
         exists = self._exists(path, asset.name)
         is_new = asset.name not in guest_of(before).volumes
-        if exists is None and self._may_be_deleted(vmid, asset.name, before):
-            yield Kind.WARNING, Finding.STORAGE_SILENT, asset.name
-        elif exists is None and is_new and needs_proof and self._inventory.has_proxmox:
-            yield Kind.WARNING, Finding.ASSET_UNCONFIRMED, asset.name
-        elif exists is None:
-            yield Kind.UNCHECKED, Finding.STORAGE_NOT_ASKED, asset.name
+        if exists is None:
+            is_recorded = not is_new or asset in cut_off(vmid)
+            if self._may_be_deleted(vmid, asset.name, is_recorded=is_recorded):
+                yield Kind.WARNING, Finding.STORAGE_SILENT, asset.name
+            elif needs_proof and not is_recorded and self._inventory.has_proxmox:
+                yield Kind.WARNING, Finding.ASSET_UNCONFIRMED, asset.name
+            else:
+                yield Kind.UNCHECKED, Finding.STORAGE_NOT_ASKED, asset.name
         elif not exists and self._is_in_earlier_place(path, asset.name):
             yield Kind.WARNING, Finding.STORAGE_ELSEWHERE, asset.name
         elif not exists:
@@ -171,14 +174,14 @@ class _Check:
             if owner and owner != vmid and self._trees.is_later_guest(owner):
                 yield Kind.WARNING, Finding.VOLUME_OF_ANOTHER, asset.name
 
-    def _may_be_deleted(self, vmid: int, volume: str, before: bytes) -> bool:
-        """If its storage is silent, only the last revision of a named guest confirms a volume."""
+    def _may_be_deleted(self, vmid: int, volume: str, *, is_recorded: bool) -> bool:
+        """If its storage is silent, only the history of a named guest confirms a volume."""
         trees = self._trees
         is_defined = not is_on_undefined_storage(volume, trees.after.sections(STORAGES))
         was_asked = self._inventory.has_proxmox and is_defined and not volume.startswith("/")
         if not was_asked or self._is_newer or volume in guest_of(trees.present.guest(vmid)).volumes:
             return False
-        return volume not in guest_of(before).volumes or vmid in trees.context.unnamed
+        return not is_recorded or vmid in trees.context.unnamed
 
     def _resized(self, vmid: int, before: bytes) -> _Findings:
         """A container's vzdump backup with too small a size cannot be restored."""

@@ -15,7 +15,8 @@ def check_sdn(trees: Comparison) -> Iterator[Decision]:
         return
     if SDN_LOCK in trees.present.files:
         yield from (Kind.WARNING.of(path, Finding.SDN_LOCKED) for path in changed)
-    before, after = trees.before.files, trees.after.files
+    # Not a lost file's last revision: Proxmox VE empties a file when it deletes the only subnet.
+    before, after = trees.present.files, trees.after.files
     state = ipam.state_path(after)
     known = ipam.unrecorded_subnets(before) | ipam.unrecorded_subnets(trees.origin.files)
     for subnet in sorted(ipam.unrecorded_subnets(after) - known):

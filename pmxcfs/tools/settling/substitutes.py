@@ -6,6 +6,7 @@ The last revision may itself be the accident, as when a file is first overwritte
 from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import cache, cached_property
+from itertools import pairwise
 from typing import Final
 
 from pmxcfs.core.pve.entries import entries_of, has_entries, unreadable_in
@@ -60,6 +61,22 @@ def last_intact(
     return intact
 
 
+def cut_off_assets(path: bytes, versions: Sequence[bytes], is_orphaned: IsOrphaned) -> set[Asset]:
+    """Return what a guest's file has lost to accidents, and so still exists outside /etc/pve.
+
+    ``versions`` are oldest first, and end with the present one. Whoever removes a snapshot by hand
+    deletes whole sections, so that is no such accident.
+    """
+    assets: set[Asset] = set()
+    for earlier, text in pairwise(each for each in versions if each.strip()):
+        assets -= guest_of(text).assets
+        is_by_hand = earlier.startswith(text) and earlier[len(text) :].lstrip().startswith(b"[")
+        lost = guest_of(earlier).assets - guest_of(text).assets
+        if lost and not is_by_hand and _is_remnant(path, text, earlier, is_orphaned):
+            assets |= lost
+    return assets
+
+
 def _is_remnant(path: bytes, text: bytes, earlier: bytes, is_orphaned: IsOrphaned) -> bool:
     """Whether a version lacks parts of an earlier one that no save by Proxmox VE would drop."""
     if not text.strip():  # Proxmox VE empties other files when it deletes their only entry
@@ -104,7 +121,7 @@ def _is_remnant_of_entries(path: bytes, text: bytes, earlier: bytes) -> bool:
         return False
     if {*unreadable_in(path, text)} - {*unreadable_in(path, earlier)}:
         return True
-    if new and lost == old.keys():
+    if lost == old.keys() and 0 < len(new) <= len(old):
         return True
     # Permissions are the last lines of user.cfg, and several go at once with their user or guest.
     return earlier.startswith(text) and sum(not name.startswith(b"acl:") for name in lost) > 1

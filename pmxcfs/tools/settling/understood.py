@@ -7,7 +7,8 @@ field ``reverts`` in the table of files lists them.
 
 from collections.abc import Collection
 
-from pmxcfs.core.pve import storages
+from pmxcfs.core.pve import storages, users
+from pmxcfs.core.pve.entries import entries_of, has_entries, meaning_of, with_entries
 from pmxcfs.core.pve.files import Syntax, kind_of
 from pmxcfs.core.pve.sections import Section, changed_settings, sections_of
 
@@ -15,6 +16,31 @@ from pmxcfs.core.pve.sections import Section, changed_settings, sections_of
 def is_understood(path: bytes) -> bool:
     """Whether a whole file may go back unasked."""
     return kind_of(path).reverts == "*"
+
+
+def gives_access(name: bytes, present: bytes | None, wanted: bytes) -> bool:
+    """Whether an older entry of user.cfg may bring back a login or a permission."""
+    record = users.record_of(name, present) if present else None
+    return users.grants_more(users.record_of(name, wanted), record)
+
+
+def with_understood_entries(path: bytes, present: bytes, older: bytes) -> bytes:
+    """Return a file with those entries of an older version that may go back unasked."""
+    kind = kind_of(path)
+    if not (kind.reverts and has_entries(path)):
+        return present
+    entries = entries_of(path, present)
+
+    def goes_back(name: bytes, wanted: bytes) -> bool:
+        now = entries.get(name)
+        if now and meaning_of(path, now) == meaning_of(path, wanted):
+            return False
+        if kind.syntax is Syntax.USERS:
+            return not gives_access(name, now, wanted)
+        return not (now and doubtful_keys(path, now, wanted))
+
+    changes = {x: text for x, text in entries_of(path, older).items() if goes_back(x, text)}
+    return with_entries(path, present, changes) if changes else present
 
 
 def doubtful_keys(

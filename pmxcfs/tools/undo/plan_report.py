@@ -109,8 +109,7 @@ class PlanReport:
     def _offer_intact_revision(self, difference: Difference) -> None:
         if accident := before_remnant(difference, self._facts):
             request = Request(BeforeRevision(accident.number), [difference.path])
-            # The remnant no longer shows the snapshots that return, so that can need --force.
-            forced = replace(request, is_forced=True)
+            forced = replace(request, is_forced=True)  # for a snapshot that was removed by hand
             if works := next(filter(self._works, (request, forced)), None):
                 _offer(Remedy.RESTORE_INTACT, self._commands.undo(works))
 

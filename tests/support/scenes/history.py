@@ -75,6 +75,7 @@ class Node:
         self.volumes = None
         """The size of each volume on the storages, by its ID. None is a host without Proxmox."""
         self.node_of_volumes = None
+        self.offline = set()
         """The only node that has them. None makes all storages shared."""
         self.now_s, self.clock = time.time(), Clock(self)
         self._patches = ExitStack()
@@ -195,6 +196,8 @@ class Node:
 
     def _ask(self, _present, _after):
         def list_volumes(node, storage):
+            if storage in self.offline:
+                return None
             if self.node_of_volumes not in (None, node):
                 return {}
             own = (name for name in self.volumes if name.startswith(f"{storage.decode()}:"))

@@ -5,7 +5,7 @@ from collections.abc import Iterator, Mapping
 from functools import cached_property
 from typing import Final
 
-from pmxcfs.core.pve import references, users
+from pmxcfs.core.pve import references
 from pmxcfs.core.pve.entries import (
     entries_of,
     guests_of,
@@ -38,7 +38,7 @@ from pmxcfs.tools.restore.proposals.damage import Piece, pieces_of
 from pmxcfs.tools.restore.proposals.evidence import LastChange
 from pmxcfs.tools.restore.proposals.guest_units import Guests
 from pmxcfs.tools.restore.proposals.selection import Scene, Unit
-from pmxcfs.tools.settling.understood import doubtful_keys, is_understood
+from pmxcfs.tools.settling.understood import doubtful_keys, gives_access, is_understood
 
 _ALL_GUESTS: Final = re.compile(rb"(?m)^\s+all 1|--all\b")
 _CREDENTIALS: Final = (b"priv/shadow.cfg", b"priv/token.cfg")
@@ -362,8 +362,7 @@ class OtherFiles:
             if self._entries(path).keys() - entries_of(path, self._backup[path]).keys():
                 yield _stays(path, Reason.MAY_BE_EDITED_JOB)
         elif kind.syntax is Syntax.USERS:
-            record = users.record_of(entry.name, current) if current else None
-            if users.grants_more(users.record_of(entry.name, wanted), record):
+            if gives_access(entry.name, current, wanted):
                 yield _stays(entry, Reason.SENSITIVE)
         elif kind.role is Role.SECRET:
             if current or kind.syntax is not Syntax.SECTIONS:

@@ -9,7 +9,7 @@ Source: docs/restore-rules.md, "What a restore changes".
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 
 from pmxcfs.core.pve import ipam, users
 from pmxcfs.core.pve.entries import entries_of, guests_of, has_entries, with_entries
@@ -74,6 +74,7 @@ def _settled(scene: Scene, guests: Guests, files: OtherFiles) -> Plan:
         origin=scene.backup.files,
         replaced={vmid for vmid in scene.backup_places if guests.is_replaced(vmid)},
         unnamed={vmid for vmid in guests.selected if not guests.is_named(vmid)},
+        cut_off=cache(guests.cut_off),
     )
     units = [*guests.units(context.inventory), *files.units()]
     for unit in units:

@@ -28,7 +28,7 @@ from pmxcfs.tools.planner.decisions import Decision, Kind, Reason
 from pmxcfs.tools.planner.plan import node_of, on_node
 from pmxcfs.tools.restore.proposals.evidence import LastChange
 from pmxcfs.tools.restore.proposals.selection import Scene, Unit
-from pmxcfs.tools.settling.substitutes import Orphans
+from pmxcfs.tools.settling.substitutes import Orphans, cut_off_assets
 from pmxcfs.tools.settling.vmids import PLACEHOLDER_LOCKS
 
 DESTROYING_TASKS: Final = frozenset({"qmdestroy", "vzdestroy"})
@@ -115,6 +115,16 @@ class Guests:
             is_orphaned = partial(self._orphans.is_orphaned, recorded.path)
             self._pasts[vmid] = recorded.without_remnants(self.in_backup(vmid) or b"", is_orphaned)
         return self._pasts[vmid]
+
+    def cut_off(self, vmid: int) -> set[Asset]:
+        """Return what the history shows a guest's file to have lost to an accident."""
+        last = self._recorded(vmid)
+        versions = [
+            *(x.previous for x in reversed(last.earlier)),
+            last.previous,
+            self.current(vmid),
+        ]
+        return cut_off_assets(last.path, versions, partial(self._orphans.is_orphaned, last.path))
 
     def _recorded(self, vmid: int) -> LastChange:
         return self._observed.guests.get(vmid, _NO_CHANGE)

@@ -180,8 +180,9 @@ class _StepFinder:
     def _for_guest(self, vmid: int, reasons: _Reasons, keys: tuple[str, ...]) -> Iterator[Consent]:
         if Reason.LOCKED in reasons:  # its task is still changing it
             return
-        # Naming a guest would also override a silent storage, which may have lost its disks.
-        if reasons <= {Reason.MAY_BE_IN_DIRECTORY, Reason.NOTHING_TO_MIX}:
+        if Finding.STORAGE_SILENT in reasons:  # another action may have removed a guest on purpose
+            yield Consent(topic=str(self._guests.past(vmid).action).encode())
+        elif reasons <= {Reason.MAY_BE_IN_DIRECTORY, Reason.NOTHING_TO_MIX}:
             yield Consent()
         if self._is_suspect(vmid, reasons):
             yield from self._undos(self._guests.past(vmid))

@@ -7,7 +7,7 @@ need ``--force``. Who made a change is only shown.
 Source: docs/history-rules.md, "Files that are skipped by default".
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from enum import Enum
 from functools import partial
 from typing import Final
@@ -21,15 +21,21 @@ from pmxcfs.core.pve.users import logins_in, widened_by
 from pmxcfs.core.terminal.output import printable
 from pmxcfs.core.tree.paths import COROSYNC_CONF, is_swap_file
 from pmxcfs.tools.planner.decisions import Decision, Kind
-from pmxcfs.tools.planner.plan import places_of
+from pmxcfs.tools.planner.plan import FileChange, places_of
 from pmxcfs.tools.planner.replicas import replica_objection
 from pmxcfs.tools.planner.undo_reasons import UndoReason
 from pmxcfs.tools.settling.substitutes import EARLIER_MAX, last_intact
-from pmxcfs.tools.settling.understood import doubtful_keys, is_understood
+from pmxcfs.tools.settling.understood import doubtful_keys, is_understood, with_understood_entries
 from pmxcfs.tools.timeline.recorded import ABSENT, DIRECTORY, BeforeRevision, ToRevision, Transition
 from pmxcfs.tools.undo.proposals.differences import Difference, Facts, GuestPast, Request
 
 _NEED_FORCE: Final = (UndoReason.GUEST_IN_USE, UndoReason.LOGIN_INCOMPLETE, UndoReason.REMNANT)
+_OF_ENTRIES: Final = (
+    UndoReason.NOT_UNDERSTOOD,
+    UndoReason.CREDENTIALS_IN_USE,
+    UndoReason.ACCESS_RETURNS,
+    UndoReason.LOGIN_INCOMPLETE,
+)
 _ONLY_SHOWN: Final = (UndoReason.SEVERAL_AUTHORS, UndoReason.UNKNOWN_AUTHOR)
 
 
@@ -130,6 +136,18 @@ def is_accepted(path: bytes, reason: Enum, request: Request) -> bool:
     return is_named and (request.is_forced or reason not in _NEED_FORCE)
 
 
+def harmless_part(
+    difference: Difference, refusals: Sequence[Decision], request: Request
+) -> FileChange | None:
+    """Return what still goes back of an unnamed file that is refused for some of its entries."""
+    path, now = difference.path, difference.text
+    is_for_entries = bool(refusals) and all(each.reason in _OF_ENTRIES for each in refusals)
+    if not (is_for_entries and now.strip() and difference.content) or path in request.named:
+        return None
+    content = with_understood_entries(path, now, difference.content)
+    return None if content == now else FileChange(path, now, content)
+
+
 def needs_no_force(reason: Enum) -> bool:
     """Whether a warning is of a risk that the operator accepts by naming the path."""
     return isinstance(reason, UndoReason) and reason not in _NEED_FORCE
@@ -169,15 +187,19 @@ def _loses_secret_or_state(difference: Difference, request: Request) -> bool:
 
 
 def _is_asked_for(path: bytes, request: Request) -> bool:
-    """A file that Proxmox VE does not know is also asked for with the directory that it is in."""
-    return path in request.named or not (kind_of(path).module or b"" in request.named)
+    """A file of SDN, or one that Proxmox VE does not know, is also asked for with its directory."""
+    kind = kind_of(path)
+    if path in request.named or (kind.group and kind.group.encode() in request.named):
+        return True
+    return not (kind.module or b"" in request.named)
 
 
 def _parts_not_understood(difference: Difference) -> list[str] | None:
     """Return the entries that may not be replaced unasked; an empty list for a whole file."""
     path, now, old = difference.path, difference.text, difference.content
     kind = kind_of(path)
-    is_replaced = bool(now.strip()) and isinstance(difference.goal.state, bytes)
+    exists = difference.present is not ABSENT if kind.group else bool(now.strip())
+    is_replaced = exists and isinstance(difference.goal.state, bytes)
     if not is_replaced or kind.role is not Role.SETTING or is_understood(path):
         return None
     if not kind.reverts:

@@ -2,19 +2,20 @@
 
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import cached_property
+from functools import cache, cached_property, partial
 from typing import Final
 
-from pmxcfs.core.pve.guests import guest_of
+from pmxcfs.core.pve.guests import Asset, guest_of
 from pmxcfs.core.pve.succession import Succession
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.check import Context, Finding, check_result
 from pmxcfs.tools.planner.decisions import Decision
 from pmxcfs.tools.planner.plan import FileChange, Files, files_after, places_of
 from pmxcfs.tools.settling.settle import Draft
+from pmxcfs.tools.settling.substitutes import cut_off_assets
 from pmxcfs.tools.settling.vmids import last_creation, without_earlier_guests
-from pmxcfs.tools.timeline.recorded import ABSENT, BeforeRevision, Target, TargetState, ToRevision
-from pmxcfs.tools.undo.proposals.differences import Difference, Facts, guest_changes
+from pmxcfs.tools.timeline.recorded import ABSENT, BeforeRevision, TargetState, ToRevision
+from pmxcfs.tools.undo.proposals.differences import Difference, Facts, Request, guest_changes
 
 DUPLICATES: Final = (Finding.DUPLICATE_IDENTITY, Finding.DUPLICATE_VOLUME)
 
@@ -23,11 +24,13 @@ class Period:
     """The time from an undo's target until now."""
 
     def __init__(
-        self, facts: Facts, target: Target, differences: Mapping[bytes, Difference]
+        self, facts: Facts, request: Request, differences: Mapping[bytes, Difference]
     ) -> None:
         self._facts = facts
         self._timeline = facts.timeline
         self._differences = differences
+        self._named = request.named
+        target = request.target
         is_revision = isinstance(target, ToRevision)
         self._target = BeforeRevision(target[0] + 1) if is_revision else target
 
@@ -38,6 +41,7 @@ class Period:
         written = [self._differences[change.path] for change in changes]
         present = self._facts.present.files
         after = files_after(present, changes)
+        guests = {each.guest.vmid: each for each in written if each.guest}
         context = replace(
             self._facts.ask(present, after),
             members=self._facts.members,
@@ -45,6 +49,8 @@ class Period:
             last={each.path: self.last_revision(each) for each in written},
             later_volumes=self._volumes_named_since(written),
             replaced=self._reused_vmids(after),
+            unnamed={vmid for vmid, each in guests.items() if each.path not in self._named},
+            cut_off=cache(lambda vmid: self._cut_off(guests[vmid])),
         )
         return Draft(changes, context, self._passing_duplicates(written, after, context))
 
@@ -58,6 +64,14 @@ class Period:
             difference.goal.undone[-1].revision.number,
             lambda vmid: self._creations.get(vmid, 0),
         )
+
+    def _cut_off(self, difference: Difference) -> set[Asset]:
+        path, guest = difference.path, difference.guest
+        if guest is None or guest.is_reused or not difference.is_recorded:
+            return set()
+        later = (self._timeline.text_of(change.after) for change in guest.changes)
+        versions = [difference.content or b"", *later]
+        return cut_off_assets(path, versions, partial(self._facts.orphans.is_orphaned, path))
 
     @cached_property
     def _goals(self) -> list[TargetState]:

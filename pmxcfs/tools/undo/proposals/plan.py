@@ -58,18 +58,20 @@ _FINAL: Final = (
 def plan_undo(facts: Facts, request: Request) -> Plan:
     """Plan the changes that return the requested paths to their state at ``request.target``."""
     differences = find_differences(facts, request)
-    period = Period(facts, request.target, differences)
+    period = Period(facts, request, differences)
     files = {path: Proposal(path, path, each.change) for path, each in differences.items()}
     warnings: list[Decision] = []
     for path, difference in differences.items():
         decisions = _judge(difference, facts, request)
-        files[path].reject(*(each for each in decisions if each.kind is not Kind.WARNING))
+        objections = [each for each in decisions if each.kind is not Kind.WARNING]
+        files[path].substitute = cases.harmless_part(difference, objections, request)
+        files[path].reject(*objections)
         warnings += (each for each in decisions if each.kind is Kind.WARNING)
     entries = [
         proposal
         for path, difference in differences.items()
-        if files[path].version and has_entries(path)
-        for proposal in _entries_in(difference, period.last_revision(difference))
+        if (change := files[path].version) and has_entries(path)
+        for proposal in _entries_in(change, period.last_revision(difference))
     ]
     guests = {unit_at(path): path for path, each in files.items() if each.version}
 
@@ -188,14 +190,14 @@ def _about_path(finding: Decision, places: Mapping[int | bytes, bytes]) -> Decis
     return finding
 
 
-def _entries_in(difference: Difference, last_revision: bytes) -> Iterator[_Proposal]:
+def _entries_in(change: FileChange, last_revision: bytes) -> Iterator[_Proposal]:
     """Yield the entries that can stay, or get their last revision, while their file goes back."""
-    path = difference.path
-    present, wanted = (entries_of(path, text) for text in difference.change.texts)
+    path = change.path
+    present, wanted = (entries_of(path, text) for text in change.texts)
     last = entries_of(path, last_revision)
     for name in sorted({name for name, _ in present.items() ^ wanted.items()}):
         entry = EntryName(path, name)
-        if name not in present and _may_be_garbled(entry, difference):
+        if name not in present and _may_be_garbled(entry, change):
             continue  # leaving it out would delete its present text
         now = present.get(name)
         substitute = FileChange(path, now, last[name]) if last.get(name, now) != now else None
@@ -225,9 +227,9 @@ def _changes(files: Mapping[bytes, _Proposal], entries: Sequence[_Proposal]) -> 
     return writes + removals[::-1]
 
 
-def _may_be_garbled(entry: EntryName, difference: Difference) -> bool:
+def _may_be_garbled(entry: EntryName, change: FileChange) -> bool:
     """Whether unreadable text that the undo would drop contains a part of an entry's name."""
-    present, afterwards = (set(unreadable_in(entry.path, x)) for x in difference.change.texts)
+    present, afterwards = (set(unreadable_in(entry.path, x)) for x in change.texts)
     return any(part in text for part in entry.name.split(b":") for text in present - afterwards)
 
 

@@ -102,7 +102,7 @@ def test_a_removed_guest_only_returns_by_name_while_its_storage_is_offline(backu
     facts = {"guests": {100: past(VM, vm())}, "volumes": [], "offline": ["tank"]}
     files, plan = restored({}, backup, **facts)
     assert VM not in files
-    assert all("--dry-run" in each for each in advised(plan)), "its disk may have gone with it"
+    assert advised(plan) == ["restore B 100"]
     files, plan = restored({}, backup, "100", later_guests=[VM.encode()], **facts)
     assert (files[VM], plan.failures) == (vm(), [])
 
@@ -147,7 +147,7 @@ def test_a_rollback_brings_a_lost_guest_back_in_one_command(volumes):
 def test_a_newer_passthrough_disk_that_was_cut_off_is_left_to_undo():
     history = {100: past(VM, vm(virtio8="/dev/disk/by-id/a"))}
     _, plan = restored({VM: vm()[:20]}, {VM: vm()}, "100", guests=history, volumes=[DISK])
-    assert advised(plan) == [f"undo --before 7 --force /etc/pve/{VM}"]
+    assert advised(plan) == [f"undo --before 7 /etc/pve/{VM}"]
 
 
 def test_a_truncated_guest_does_not_get_a_reused_volume_in_its_old_slot():
@@ -463,7 +463,7 @@ def test_an_edit_of_a_named_later_guest_is_left_to_undo():
 def test_a_snapshot_that_is_cut_off_is_left_to_undo():
     whole = vm(sections=SNAPSHOT)
     _, plan = restored({VM: whole[:-12]}, {VM: vm()}, "100", guests={100: past(VM, whole)})
-    assert advised(plan) == [f"undo --before 7 --force /etc/pve/{VM}"]
+    assert advised(plan) == [f"undo --before 7 /etc/pve/{VM}"]
 
 
 def test_a_newer_guest_that_the_same_command_has_changed_is_left_to_undo():

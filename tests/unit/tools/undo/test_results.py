@@ -265,8 +265,72 @@ def edit(node, old, new):
     node.save(VM, node.files()[VM].replace(old, new))
 
 
-@pytest.mark.parametrize("text", [WITH_RAM[:12], WITH_RAM.replace(b"scsi0", b"unused0", 1)])
-def test_a_lost_snapshot_or_a_detached_disk_returns_with_the_printed_command(node, text):
+@pytest.mark.parametrize("text", [WITH_RAM[:12], WITH_RAM[:-9], b"onboot: 1\n"])
+@pytest.mark.parametrize("is_removed", [False, True])
+def test_a_snapshot_that_an_accident_has_cut_off_returns_without_force(node, text, is_removed):
+    by_proxmox(node, WITH_RAM)
+    moment = node.pause()
+    node.save(VM, text)
+    if is_removed:
+        node.do(Delete(VM))
+    status, said = node.run(f"undo --yes --since @{moment / 1000} {VM.decode()}")
+    assert (status, node.files()[VM]) == (0, WITH_RAM), said
+
+
+def test_a_removed_guest_only_returns_by_name_while_its_storage_is_offline(node):
+    by_proxmox(node, guest())
+    moment = node.pause()
+    node.do(Delete(VM))
+    node.offline = {b"tank"}
+    [command] = printed_commands(refused(node, f"--since @{moment / 1000}"))
+    status, said = node.run(command)
+    assert ("--force" in command, status, node.files()[VM]) == (False, 0, guest())
+    assert "not checked" in said
+
+
+@pytest.mark.parametrize(
+    ("path", "old", "new", "result"),
+    [
+        (
+            b"storage.cfg",
+            STORAGES,
+            STORAGES.replace(b"tank\n\n", b"tank\n\tblocksize 8k\n\n") + b"\tsparse 1\n",
+            STORAGES.replace(b"tank\n\n", b"tank\n\tblocksize 8k\n\n"),
+        ),
+        (
+            b"user.cfg",
+            b"user:ann@pve:1:0:Ann:::::\nuser:bob@pve:1:0::::::\n",
+            b"user:ann@pve:1:0:Anne:::::\nuser:bob@pve:0:0::::::\n",
+            b"user:ann@pve:1:0:Ann:::::\nuser:bob@pve:0:0::::::\n",
+        ),
+    ],
+)
+def test_harmless_entries_go_back_beside_one_that_must_be_named(node, path, old, new, result):
+    node.save(path, old)
+    moment = node.pause()
+    node.save(path, new)
+    status, said = node.run(f"undo --yes --since @{moment / 1000}")
+    assert (status, node.files()[path].strip()) == (1, result.strip()), said
+    assert (node.run(printed_commands(said)[0])[0], node.files()[path]) == (0, old)
+
+
+def test_the_only_subnet_does_not_return_without_its_record(node):
+    subnets, state = b"sdn/subnets.cfg", b"sdn/pve-ipam-state.json"
+    node.save(b"sdn/zones.cfg", b"simple: z\n\tipam pve\n")
+    node.save(b"sdn/vnets.cfg", b"vnet: v\n\tzone z\n")
+    node.save(subnets, b"subnet: z-10.1.0.0-24\n\tvnet v\n")
+    node.save(state, b'{"zones":{"z":{"subnets":{"10.1.0.0/24":{"ips":{}}}}}}')
+    before = node.files()
+    moment = node.pause()
+    node.save(state, b'{"zones":{"z":{"subnets":{}}}}')
+    node.save(subnets, b"")
+    refused(node, f"--since @{moment / 1000}")
+    [command] = printed_commands(refused(node, f"--since @{moment / 1000} {subnets.decode()}"))
+    assert ("--force" in command, node.run(command)[0], node.files()) == (False, 0, before)
+
+
+@pytest.mark.parametrize("text", [guest(), WITH_RAM.replace(b"scsi0", b"unused0", 1)])
+def test_a_snapshot_or_disk_that_was_removed_by_hand_returns_with_the_printed_command(node, text):
     by_proxmox(node, WITH_RAM)
     node.pause()
     node.save(VM, text)
