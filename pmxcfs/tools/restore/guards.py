@@ -40,6 +40,7 @@ from pmxcfs.tools.restore.proposals.installations import (
     Source,
     ThisHost,
     conf_of,
+    is_origin,
     lists_several_nodes,
 )
 from pmxcfs.tools.system import host, peers, ping_check
@@ -188,17 +189,30 @@ def _without_own(addresses: Iterable[str]) -> list[str]:
 
 
 def refuse_unasked(unchecked: Iterable[Decision], dialogue: Dialogue) -> None:
-    """Fail if ``--yes`` would stand in for a probe that this host's network did not let through.
+    """Fail if ``--yes`` would stand in for a probe that was not possible.
 
     The operator has counted on that probe, and must read that there was none.
     """
-    for each in unchecked if dialogue.assume_yes and not dialogue.is_dry_run else ():
-        if each.reason is Reason.NO_ROUTE and each.details and each.subject != host_name():
-            raise CommandError(
-                f"this host has no route to {each.subject!s} ({', '.join(each.details)}), and so "
-                "cannot check that it is off. Set up the network. Or check that machine yourself, "
-                "and run the command without --yes"
-            )
+    if dialogue.is_dry_run or not dialogue.assume_yes:
+        return
+    for each in unchecked:
+        if each.reason is not Reason.NO_ROUTE:
+            continue
+        lack = f"knows no address of {each.subject!s}"
+        if each.details:
+            lack = f"has no route to {each.subject!s} ({', '.join(each.details)})"
+        raise CommandError(
+            f"this host {lack}, and so cannot check that it is off. Check that machine yourself, "
+            "run the command without --yes, and answer its question"
+        )
+
+
+def conditions_for(unchecked: Iterable[Decision]) -> list[str]:
+    """Return what the operator confirms in place of the probes that were not possible."""
+    names = [str(each.subject) for each in unchecked if each.reason is Reason.NO_ROUTE]
+    if not names:
+        return []
+    return [f"The backup's {join_words(names)} must be off, which this host cannot check."]
 
 
 def refuse_giving_away(plan: Plan, me: str) -> None:
@@ -348,6 +362,8 @@ def check_alone(
         Kind.UNCHECKED.of(name, Reason.IS_NEW_INSTALLATION, address=address)
         for name, address in sorted(answering.items())
     ]
+    if is_origin(here, source, origin):
+        del addresses[origin]
     unchecked += _unreachable(addresses)
     for name in sorted(addresses.keys() - {origin, here.name, *reinstalled}):
         unchecked.append(Kind.UNCHECKED.of(name, Reason.NODES_SILENT))
@@ -423,7 +439,7 @@ def require_awaited(cluster: Configuration, own: Host) -> None:
         )
 
 
-def check_revert(here: ThisHost, kept: Source) -> None:
+def check_revert(here: ThisHost, kept: Source) -> list[Decision]:
     """Fail if a host's earlier files could harm its present cluster, or its earlier one."""
     if lists_several_nodes(this_host.text_in_use(host.CONF)):
         common_guests = places_of(here.snapshot.files).keys() & places_of(kept.snapshot.files)
@@ -434,10 +450,12 @@ def check_revert(here: ThisHost, kept: Source) -> None:
                 "files, use pmxcfs-db extract"
             )
         require_spare_vote(status_of(RUN_DIR))
-        return
+        return []
     earlier_nodes = {each.name: each.addresses for each in settings_of(kept.conf).hosts}
     if names := sorted(peers.answering(earlier_nodes)):
         raise CommandError(
             f"there is an answer from {join_words(names)}, whose files the kept database could "
             "replace. To return to a running cluster, restore a backup with --rejoin"
         )
+    earlier_nodes.pop(here.name, None)
+    return _unreachable(earlier_nodes)

@@ -111,7 +111,7 @@ def restore_alone(
         guards.check_alone(here, source, origin, reinstalled)
         guards.refuse_changed_files(here.snapshot, observing.host_by_database().snapshot)
 
-    conditions = []
+    conditions = guards.conditions_for(unchecked)
     if reinstalled:
         conditions.append(f"/etc/pve must have no guests on {join_words(reinstalled)}.")
     if is_last_node:
@@ -144,9 +144,12 @@ def _revert_host(place: Path, dialogue: Dialogue) -> None:
     guards.refuse_active_ha(host.status())
     kept, conf = observing.read_restore_point(place)
     here = observing.host_by_database()
-    guards.check_revert(here, kept)
+    unchecked = guards.check_revert(here, kept)
+    guards.refuse_unasked(unchecked, dialogue)
     plan = whole_host.plan_host_revert(here, kept, conf, _facts_for(kept))
-    _replace_host(plan, dialogue, partial(guards.check_revert, here, kept))
+    plan.decisions[:0] = unchecked
+    check_again = partial(guards.check_revert, here, kept)
+    _replace_host(plan, dialogue, check_again, guards.conditions_for(unchecked))
 
 
 def _facts_for(source: Source) -> CheckFacts:
@@ -157,7 +160,7 @@ def _facts_for(source: Source) -> CheckFacts:
 def _replace_host(
     plan: Plan,
     dialogue: Dialogue,
-    check_again: Callable[[], None] = lambda: None,
+    check_again: Callable[[], object] = lambda: None,
     conditions: Sequence[str] = (),
     advice: str = "",
 ) -> None:

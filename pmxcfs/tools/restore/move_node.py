@@ -70,7 +70,7 @@ def move_node(
 
     The command refuses to run if OLD shows any sign of life. However, a host that is cut off from
     the network looks dead, and still runs its guests: check that it is powered off. --yes
-    skips the question about this, unless this host has no route to OLD's address.
+    skips the question about this, unless this host has no route to OLD, or no address for it.
 
     If the command is interrupted, run it again. It prints a command that reverts the move, unless
     it has moved a replicated guest. Such a guest can only be moved back by migrating it.

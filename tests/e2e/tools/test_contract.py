@@ -86,6 +86,7 @@ COMMANDS = {
 @pytest.fixture(scope="module")
 def cook(make_lab, request):
     cook = Cook(lab_with(request.param, make_lab, 1))
+    cook.run("node1", "echo 10.97.0.1 old >>/etc/hosts")  # or move-node would refuse --yes
     cook.run("node1", f"exec </dev/null >server 2>&1; : | setsid {SCRIPTS}/forked_ctl.py |cat &")
     cook.until("node1", f"{CTL} 0 --version", every_s=0.5)
     return cook

@@ -72,6 +72,8 @@ def test_a_replicated_guest_stays_with_its_newest_data(make_lab, daemon):
     guest = "/etc/pve/nodes/node2/qemu-server/100.conf"
     cook.run("node1", WRITE_FILES)
     cook.run("node1", "mkdir /run/backups; pmxcfs-ctl backup /run/backups")
+    assert "no address" in refusal(cook, "node1", "pmxcfs-ctl move-node --dead --yes old node1")
+    cook.run("node1", "echo 10.97.0.1 old >>/etc/hosts")
     said = cook.run("node1", "pmxcfs-ctl move-node --dead --yes old node1").decode()
     assert "except for guest 100" in said.splitlines()[-1]
     said = cook.run("node1", advice_in(re.search("guest 100 can only run.*", said)[0])).decode()

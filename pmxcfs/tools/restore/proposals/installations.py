@@ -124,6 +124,17 @@ def is_same_installation(here: ThisHost, backup: Snapshot) -> bool:
     return is_shared or not (differences or is_wiped(here.snapshot.files, backup.files))
 
 
+def is_origin(here: ThisHost, source: Source, origin: str) -> bool:
+    """Whether this machine is evidently the backup's node ``origin``, which then runs nowhere else.
+
+    An equal name is no evidence. All nodes of a cluster have its keys, so there it is needed too.
+    """
+    if source.conf and origin != here.name:
+        return False
+    is_shared, _ = _compared(_marks(here.snapshot.files), _marks(source.snapshot.files))
+    return source.is_own or is_shared
+
+
 def is_wiped(present: Files, backup: Files) -> bool:
     """Whether all files were removed, apart from those that Proxmox VE creates by itself."""
 

@@ -61,7 +61,8 @@ class ServiceStoppedError(Exception):
 def write_tree(files, database):
     memdb = Memdb(Tree.new(), 0)
     for path, text in files.items():
-        add(memdb, path.encode(), text.encode(), 0)
+        if text is not None:
+            add(memdb, path.encode(), text.encode(), 0)
     database.unlink(missing_ok=True)
     write_database(database, memdb.tree.entries())
     return memdb.tree
@@ -82,7 +83,8 @@ def run(tmp_path, monkeypatch):
     def run(line, host):
         host = replace(host)
 
-        def answer(_question):
+        def answer(question):
+            print(question)
             vars(host).update(host.at_the_prompt)
             write_tree(FILES | host.files, database)
             return True
@@ -100,7 +102,8 @@ def run(tmp_path, monkeypatch):
             "missing_on_host": lambda *_, **__: host.lacks,
             "answers": lambda address: address in host.answering,
             "has_certificate_from": lambda authority, _: authority == b"ours",
-            "has_route": lambda _: host.has_routes,
+            "has_route": lambda address: host.has_routes or address == host.address,
+            "own_address": lambda: host.address,
             "versions_of_nodes": lambda: {1: 1},
             "ask_yes_no": answer,
             "systemctl": (lambda *_: None) if host.restarts else stop,
@@ -134,6 +137,14 @@ def run(tmp_path, monkeypatch):
     return run
 
 
+def new_host(name, key="another"):
+    """A host without a cluster, and the backup of one, which has no /etc/hosts."""
+    backup = NEW | dict.fromkeys([OWN, OTHER, "nodes/old/lxc/400.conf"])
+    backup |= {f"nodes/{name}/lxc/100.conf": FILES[OWN], "pve-www.key": "ours"}
+    return Host(ALONE, NEW | {"pve-www.key": key}, backup, conf="")
+
+
+MOVED_AWAY = {"address": "10.97.0.9", "has_routes": False, "conf": ""}
 NODE2, NODE3 = ("10.97.0.2",), ("10.97.0.3",)
 REFUSALS = [
     ("move-node --dead node2 node1", Host(), "node2 is online"),
@@ -151,6 +162,10 @@ REFUSALS = [
     (f"{DEAD} --yes", Host(answering=NODE3), "node3 answers"),
     (f"{DEAD} --yes", Host(has_routes=False), "no route to node3"),
     (f"{LAST} --yes", Host(has_routes=False), "no route to node2"),
+    ("move-node --dead old node1 --yes", Host(), "knows no address of old"),
+    ("restore BACKUP --yes", new_host("node1"), "knows no address of node1"),
+    ("restore BACKUP --yes", new_host("old"), "knows no address of old"),
+    (f"{LAST} --yes", Host(files=NEW, **MOVED_AWAY), "no route to node1"),
     (DEAD, Host(at_the_prompt={"answering": NODE3}), "node3 answers"),
     (DEAD, Host(at_the_prompt={"has_routes": False}), "since the plan"),
     (WHOLE, Host(HA), "HA is armed"),
@@ -225,6 +240,9 @@ def test_an_unsafe_command_is_refused(run, line, host, said):
         (NAMED, Host(HA), "not checked: whether the backup is of this cluster"),
         (LAST, Host(backup={"nodes/node1/lxc/101.conf": "rootfs: local:1"}), "disks of guest 101"),
         (LAST, Host(has_routes=False), "not checked: whether node2 is off"),
+        (LAST, Host(has_routes=False), "The backup's node2 and node3 must be off"),
+        ("restore BACKUP", new_host("node1"), "The backup's node1 must be off"),
+        (f"{RENAME} --yes", Host(), "not checked: whether old was this host"),
         (f"{LAST} --reinstalled node2", Host(answering=NODE2), "not checked: whether node2 ("),
         (REJOIN, Host(files=NEW, pinging=NODE2), "the backup's /etc/pve is not used"),
     ],
@@ -233,6 +251,12 @@ def test_a_command_that_may_run_says_what_it_has_not_checked(run, line, host, sa
     output, error, has_changed = run(line, host)
     assert said in output
     assert (error, has_changed) == ("", True)
+
+
+@pytest.mark.parametrize("name", ["node1", "old"])
+def test_the_host_that_has_made_the_backup_need_not_confirm_that_it_is_off(run, name):
+    output, error, has_changed = run("restore BACKUP --yes", new_host(name, key="ours"))
+    assert (f"whether {name} is off" in output, error, has_changed) == (False, "", True)
 
 
 STUCK = {
@@ -355,6 +379,14 @@ def test_an_unsafe_revert_is_refused(run, tmp_path, kept, changes, host, said):
     _, error, has_changed = run("restore --revert BACK", host)
     assert said in error
     assert not has_changed
+
+
+def test_a_revert_to_a_cluster_that_cannot_be_probed_needs_an_answer(run, tmp_path):
+    (place := tmp_path / "BACK").mkdir()
+    write_tree(MEMBER, place / "config.db")
+    (place / "way-back.json").write_text('{"format": 1, "node": "node1", "changes": null}')
+    _, error, has_changed = run("restore --revert BACK --yes", Host(conf="", has_routes=False))
+    assert ("no route to node2" in error, has_changed) == (True, False)
 
 
 def test_a_restore_is_refused_if_the_c_daemon_would_not_start(run, monkeypatch):
