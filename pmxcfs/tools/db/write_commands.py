@@ -95,7 +95,8 @@ def restore(
 
     Stop pmxcfs first. If you use HA, stop HA before that, or it resets the node after a minute.
     The old database is kept as DB.TIME (UTC), with its log. A damaged SNAPSHOT
-    is refused.
+    is refused. If the history beside DB has later changes, they are named, with the command that
+    brings them back.
 
     In a cluster, the database with the highest version wins: a node with an older database copies
     /etc/pve from the other nodes. To roll back the whole cluster, stop pmxcfs on all nodes, restore
@@ -106,6 +107,7 @@ def restore(
       pmxcfs-db restore "${SNAPSHOT:?}" /var/lib/pve-cluster/config.db
     """
     from pmxcfs.tools.db import report
+    from pmxcfs.tools.db.later_changes import mention_later_changes
     from pmxcfs.tools.db.left_out import mention_left_out
     from pmxcfs.tools.offline.archive_reader import KEY
     from pmxcfs.tools.offline.snapshots import restore as restore_snapshot
@@ -147,6 +149,7 @@ def restore(
     if kept is not None:
         out.print(f"the old database is kept as {kept}")
     mention_left_out(database.resolve())
+    mention_later_changes(examination.tree, database.parent)
 
 
 def settle(database: Annotated[Path, typer.Argument(metavar="DB", help="A config.db.")]) -> None:

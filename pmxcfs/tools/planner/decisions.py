@@ -329,6 +329,10 @@ class Reason(Enum):
         "removed after the backup, and not restored: {subjects}. To get one back, afterwards run "
         "pmxcfs-ctl restore {backup} WHAT"
     )
+    NOT_ROLLED_FORWARD = (
+        "the last revision may be an accident, so these stay as in the backup: {subjects}. "
+        "pmxcfs-ctl history NAME lists their later versions"
+    )
     LATER_CHANGE_UNKNOWN = (
         "changed after the backup, but the history does not have the content, as for any secret in "
         "use: {subjects}. The backup's version returns, so repeat these changes"

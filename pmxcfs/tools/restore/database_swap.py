@@ -40,7 +40,10 @@ DATABASE = STATE_DIR / DATABASE_NAME
 
 
 def replace_host(
-    replacement: Replacement, changes: Iterable[FileChange], last_check: Callable[[], None]
+    replacement: Replacement,
+    changes: Iterable[FileChange],
+    last_check: Callable[[], None],
+    before_swap: Callable[[], None] = lambda: None,
 ) -> list[Path]:
     """Build, check, stop, replace, start and verify. Return where the old files are."""
     if replacement.has_joined:
@@ -55,7 +58,7 @@ def replace_host(
                 apply_to_tree(_removal_of_locks(tree), tree)
             snapshots.build(tree, database)  # a full disk shows before anything is stopped
         last_check()
-        kept = _stop_and_replace(replacement, database)
+        kept = _stop_and_replace(replacement, database, before_swap)
     _start(replacement)
     if tree is None:
         _load_current_conf()
@@ -87,7 +90,9 @@ def _removal_of_locks(tree: Tree) -> list[FileChange]:
     ]
 
 
-def _stop_and_replace(replacement: Replacement, database: Path) -> list[Path]:
+def _stop_and_replace(
+    replacement: Replacement, database: Path, before_swap: Callable[[], None]
+) -> list[Path]:
     kept: list[Path | None] = []
     has_corosync = bool(replacement.conf or this_host.text_in_use(host.CONF))
     if has_corosync:
@@ -97,6 +102,7 @@ def _stop_and_replace(replacement: Replacement, database: Path) -> list[Path]:
         host.systemctl("stop", host.PMXCFS)
     try:
         with snapshots.exclude_daemon(DATABASE):
+            before_swap()
             if replacement.tree is None:
                 kept.append(host.set_database_aside())
             if replacement.key:

@@ -18,8 +18,13 @@ from pmxcfs.tools.executor.run import Job
 from pmxcfs.tools.planner.plan import Files, NextStep, Plan, Snapshot, members_of, places_of
 from pmxcfs.tools.restore import guards, observing, saved_file
 from pmxcfs.tools.restore.arguments import selection_of
-from pmxcfs.tools.restore.host_restore import question
-from pmxcfs.tools.restore.procedure import WhileRunning, Wording, carry_out, keep_restore_point
+from pmxcfs.tools.restore.procedure import (
+    WhileRunning,
+    Wording,
+    carry_out,
+    keep_restore_point,
+    question,
+)
 from pmxcfs.tools.restore.proposals.evidence import LastChange, Observed
 from pmxcfs.tools.restore.proposals.from_backup import plan_rollback
 from pmxcfs.tools.restore.proposals.installations import Source, ThisHost, check_same_cluster
@@ -81,7 +86,7 @@ def roll_back(
             if planned is None or planned[:2] != (here.snapshot, observed):
                 plan = plan_rollback(here.snapshot, source.snapshot, observed, selection, context)
                 result = replace(here, snapshot=here.snapshot.after(plan.changes))
-                plan.next_steps = [_confirmed(x, result, mount) for x in plan.next_steps]
+                plan.next_steps = [confirmed(x, result, mount) for x in plan.next_steps]
                 planned = (here.snapshot, observed, plan)
         plan = planned[2]
         guards.refuse_giving_away(plan, here.name)
@@ -97,7 +102,7 @@ def roll_back(
     )
 
 
-def _confirmed(step: NextStep, here: ThisHost, mount: Mount) -> NextStep:
+def confirmed(step: NextStep, here: ThisHost, mount: Mount) -> NextStep:
     """Plan a restore from another backup. If that would fail, it is only advised as a dry run."""
     if not step.consent.backup:
         return step

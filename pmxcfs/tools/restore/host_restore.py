@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -26,26 +27,23 @@ from pmxcfs.tools.restore.procedure import (
     Wording,
     carry_out,
     keep_restore_point,
+    question,
 )
 from pmxcfs.tools.restore.proposals import whole_host
 from pmxcfs.tools.restore.proposals.installations import (
     Source,
+    ThisHost,
     conf_of,
     lists_several_nodes,
 )
 from pmxcfs.tools.restore.proposals.revert import plan_revert
+from pmxcfs.tools.restore.result_check import add_remaining_damage
 from pmxcfs.tools.system import host
 from pmxcfs.tools.system.check_facts import CheckFacts
 from pmxcfs.tools.system.client import status_of
 from pmxcfs.tools.system.mount import Mount
 from pmxcfs.tools.system.proxmox import is_proxmox_host
-from pmxcfs.tools.wording.text import advice_after_restore
-
-
-def question() -> str:
-    """Return the question before a change through the mount."""
-    is_cluster = status_of(RUN_DIR)["mode"] == "cluster"
-    return "Change this on all nodes?" if is_cluster else f"Change this on {host_name()}?"
+from pmxcfs.tools.wording.text import advice_after_restore, next_commands
 
 
 def revert(place: Path, dialogue: Dialogue) -> None:
@@ -71,8 +69,15 @@ def _revert_changes(changes: list[FileChange], origin: Files, dialogue: Dialogue
         return plan
 
     method = WhileRunning(Job(RESTORE_NAME, make_plan, make_plan), mount, keep_restore_point)
-    wording = Wording("revert", question(), "the change is reverted", source="restore point")
-    carry_out(make_plan(), method, wording, dialogue)
+    plan = make_plan()
+    if plan.changes:
+        here = observing.host_by_mount(status_of(RUN_DIR)["node"], mount)
+        result = replace(here, snapshot=here.snapshot.after(plan.changes))
+        add_remaining_damage(plan, result, [each.path for each in plan.changes], ask)
+    commands = next_commands(plan.next_steps, "")
+    done = "the change is reverted"
+    wording = Wording("revert", question(), done, next_commands=commands, source="restore point")
+    carry_out(plan, method, wording, dialogue)
 
 
 def restore_alone(
@@ -98,14 +103,16 @@ def restore_alone(
     origin = whole_host.origin_of(source, here.name, node)
     unchecked = guards.check_alone(here, source, origin, reinstalled)
     guards.refuse_unasked(unchecked, dialogue)
-    source, later = observing.rolled_forward(here, source)
+    ask = _facts_for(source)
+    later = observing.rolled_forward(here, source, ask)
+    source = later.source
     links = {}
     if source.conf:
         links = observing.own_links(whole_host.listed_node(source.conf, origin), address)
-    plan = whole_host.plan_restore(
-        here, source, origin, links, os.urandom(host.KEY_BYTES), _facts_for(source)
-    )
-    plan.decisions[:0] = [*unchecked, *later.decisions]
+    plan = whole_host.plan_restore(here, source, origin, links, os.urandom(host.KEY_BYTES), ask)
+    plan.decisions[:0] = [*unchecked, *later.plan.decisions]
+    plan.next_steps = later.plan.next_steps
+    _check_result(plan, here, source, ask, later.until_ms)
 
     def check_again() -> None:
         guards.check_alone(here, source, origin, reinstalled)
@@ -117,7 +124,7 @@ def restore_alone(
     if is_last_node:
         conditions.append("All other nodes must stay off.")
     advice = advice_after_restore(plan, source.argument, is_named=False)
-    _replace_host(plan, dialogue, check_again, conditions, advice)
+    _replace_host(plan, dialogue, check_again, conditions, advice, later.record)
 
 
 def rejoin(source: Source, dialogue: Dialogue) -> None:
@@ -146,10 +153,23 @@ def _revert_host(place: Path, dialogue: Dialogue) -> None:
     here = observing.host_by_database()
     unchecked = guards.check_revert(here, kept)
     guards.refuse_unasked(unchecked, dialogue)
-    plan = whole_host.plan_host_revert(here, kept, conf, _facts_for(kept))
+    ask = _facts_for(kept)
+    plan = whole_host.plan_host_revert(here, kept, conf, ask)
     plan.decisions[:0] = unchecked
+    _check_result(plan, here, kept, ask, (kept.tree.root.mtime + 1) * 1000)
     check_again = partial(guards.check_revert, here, kept)
     _replace_host(plan, dialogue, check_again, guards.conditions_for(unchecked))
+
+
+def _check_result(
+    plan: Plan, here: ThisHost, source: Source, ask: CheckFacts, until_ms: int
+) -> None:
+    """Add the damage in the tree that the host gets."""
+    assert plan.replacement is not None
+    tree = source.snapshot.after(plan.changes)
+    key = plan.replacement.key or here.key
+    result = replace(here, snapshot=tree, is_sound=True, conf=plan.replacement.conf, key=key)
+    add_remaining_damage(plan, result, [*filter(is_restorable, tree.files)], ask, until_ms)
 
 
 def _facts_for(source: Source) -> CheckFacts:
@@ -163,6 +183,7 @@ def _replace_host(
     check_again: Callable[[], object] = lambda: None,
     conditions: Sequence[str] = (),
     advice: str = "",
+    before_swap: Callable[[], None] = lambda: None,
 ) -> None:
     guards.check_host(plan)
     if is_proxmox_host():
@@ -176,8 +197,10 @@ def _replace_host(
     if keeps_restore_point and not observing.has_usable_database():
         keeps_restore_point = False
         plan.decisions.append(Kind.NOTE.of(None, Reason.NO_RESTORE_POINT))
-    method = WhileStopped(check_again, partial(guards.check_host, plan), keeps_restore_point)
+    last_check = partial(guards.check_host, plan)
+    method = WhileStopped(check_again, last_check, keeps_restore_point, before_swap)
     asked = " ".join([*conditions, f"Restore {host_name()}?"])
     source = "restore point" if plan.replacement and plan.replacement.is_revert else "backup"
-    wording = Wording("restore", asked, f"{host_name()} is restored", advice, source=source)
+    commands = next_commands(plan.next_steps, "")
+    wording = Wording("restore", asked, f"{host_name()} is restored", advice, commands, source)
     carry_out(plan, method, wording, dialogue)

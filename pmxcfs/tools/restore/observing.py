@@ -1,11 +1,12 @@
 """Gathers the facts for a restore: from the backup, this host, corosync and the history."""
 
 from collections import defaultdict
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from dataclasses import replace
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
+from typing import NamedTuple
 
 from pmxcfs.core.corosync import running
 from pmxcfs.core.corosync_conf import this_host
@@ -16,6 +17,7 @@ from pmxcfs.core.options import DATABASE_NAME, HISTORY_NAME, STATE_DIR, host_nam
 from pmxcfs.core.terminal.output import path_argument
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.backup.host_backups import installation
+from pmxcfs.tools.check import Ask
 from pmxcfs.tools.offline import catalog, guests
 from pmxcfs.tools.offline.archive_reader import HOST_FILES, KEY
 from pmxcfs.tools.offline.backup_reader import open_backup
@@ -28,6 +30,7 @@ from pmxcfs.tools.planner.plan import (
     Snapshot,
     places_of,
 )
+from pmxcfs.tools.restore import roll_forward_record
 from pmxcfs.tools.restore.database_swap import DATABASE, apply_to_tree
 from pmxcfs.tools.restore.proposals.evidence import Observed, pasts_in
 from pmxcfs.tools.restore.proposals.installations import (
@@ -35,7 +38,7 @@ from pmxcfs.tools.restore.proposals.installations import (
     ThisHost,
     snapshot_of,
 )
-from pmxcfs.tools.restore.proposals.roll_forward import plan_roll_forward
+from pmxcfs.tools.restore.proposals.roll_forward import is_tree_lost, plan_roll_forward
 from pmxcfs.tools.system import host, task_log
 from pmxcfs.tools.system.c_daemon import process
 from pmxcfs.tools.system.mount import Mount
@@ -81,15 +84,58 @@ def read_source(path: Path, node: str | None) -> Source:
     )
 
 
-def rolled_forward(here: ThisHost, source: Source) -> tuple[Source, Plan]:
-    """Return a backup with the history's later changes if the database is lost, and their plan."""
-    plan = plan_roll_forward(here, source, None, ())
-    with suppress(OSError, *READ_ERRORS), closing(History(STATE_DIR / HISTORY_NAME)) as history:
-        revisions = history.revisions()
-        timeline = Timeline(revisions, cache(history.content), history.begins_ms)
-        plan = plan_roll_forward(here, source, timeline, revisions)
+@contextmanager
+def recorded_history() -> Iterator[Timeline | None]:
+    """Yield the history, whether or not the daemon runs; None if it cannot be read."""
+    with ExitStack() as stack:
+        timeline = None
+        with suppress(OSError, *READ_ERRORS):
+            history = stack.enter_context(closing(History(STATE_DIR / HISTORY_NAME)))
+
+            def content_of(digest: bytes) -> bytes | None:
+                with suppress(*READ_ERRORS):  # the disk that damaged the database has it too
+                    return history.content(digest)
+                return None
+
+            timeline = Timeline(history.revisions(), cache(content_of), history.begins_ms)
+        yield timeline
+
+
+class RolledForward(NamedTuple):
+    """A backup with the history's later changes.
+
+    Attributes:
+        plan: those changes, and what is said about them.
+        until_ms: the time of the state that the backup has with them.
+        record: lets a second restore take the same changes. The daemon must be stopped.
+    """
+
+    source: Source
+    plan: Plan
+    until_ms: int
+    record: Callable[[], None]
+
+
+def rolled_forward(here: ThisHost, source: Source, ask: Ask) -> RolledForward:
+    """Add the history's later changes to a backup, if the database is lost."""
+    history = STATE_DIR / HISTORY_NAME
+    key = roll_forward_record.key_for(source.tree.root)
+    is_lost = is_tree_lost(here, source)
+    end = None if is_lost else roll_forward_record.read(history, key)
+    until_ms = 0 if source.is_file_copy else (source.tree.root.mtime + 1) * 1000
+    if not is_lost and end is None:
+        return RolledForward(source, Plan(), until_ms, lambda: None)
+    with recorded_history() as timeline:
+        plan = plan_roll_forward(here, source, timeline, ask, earlier_end=end)
+    if timeline is None or not (plan.changes or plan.failures):
+        return RolledForward(source, plan, until_ms, lambda: None)
+    revisions = (each.revision for own in timeline.paths.values() for each in own)
+    considered = (each for each in revisions if end is None or each.number <= end)
+    last = max(considered, key=lambda each: each.number)
     apply_to_tree(plan.changes, source.tree)
-    return replace(source, snapshot=source.snapshot.after(plan.changes)), plan
+    source = replace(source, snapshot=source.snapshot.after(plan.changes))
+    record = partial(roll_forward_record.write, history, key, last.number)
+    return RolledForward(source, plan, last.time_ms, record)
 
 
 def earlier_versions(vmids: Collection[int]) -> dict[int, list[bytes]]:

@@ -8,13 +8,14 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from pmxcfs.core.errors import CommandError
-from pmxcfs.core.options import DATABASE_NAME, STATE_DIR
+from pmxcfs.core.options import DATABASE_NAME, RUN_DIR, STATE_DIR, host_name
 from pmxcfs.core.terminal.output import plural
 from pmxcfs.tools.executor.dialogue import Dialogue
 from pmxcfs.tools.executor.run import Job, execute
 from pmxcfs.tools.planner.plan import Plan
 from pmxcfs.tools.restore import restore_points
 from pmxcfs.tools.restore.database_swap import replace_host
+from pmxcfs.tools.system.client import status_of
 from pmxcfs.tools.system.mount import Mount
 from pmxcfs.tools.wording.text import lines_of, names_of, stayed, summary_of_stayed
 
@@ -55,11 +56,13 @@ class WhileStopped:
     Attributes:
         check_again: the guards for what may have changed while the operator read the plan.
         last_check: the guards that run just before the services stop.
+        before_swap: runs once they have stopped.
     """
 
     check_again: Callable[[], object]
     last_check: Callable[[], None]
     keeps_restore_point: bool
+    before_swap: Callable[[], None] = lambda: None
 
     def prepare(self, plan: Plan, dialogue: Dialogue) -> None:
         """Check again, and keep the restore point."""
@@ -73,7 +76,14 @@ class WhileStopped:
     def write(self, plan: Plan, dialogue: Dialogue) -> None:
         """Replace the host's files, and say where the old ones are."""
         assert plan.replacement is not None
-        _report_kept(replace_host(plan.replacement, plan.changes, self.last_check), dialogue)
+        kept = replace_host(plan.replacement, plan.changes, self.last_check, self.before_swap)
+        _report_kept(kept, dialogue)
+
+
+def question() -> str:
+    """Return the question before a change through the mount."""
+    is_cluster = status_of(RUN_DIR)["mode"] == "cluster"
+    return "Change this on all nodes?" if is_cluster else f"Change this on {host_name()}?"
 
 
 def carry_out(
@@ -84,7 +94,7 @@ def carry_out(
         dialogue.show_difference(plan)
     dialogue.show(plan, wording.source)
     dialogue.result["stayed"] = stayed(plan.decisions)
-    if wording.noun == "restore":
+    if wording.noun in ("restore", "revert"):
         dialogue.result["next"] = [*wording.next_commands]
     more = ["To do more:", *wording.next_commands] if wording.next_commands else []
     is_agreed = dialogue.agrees(wording.question)
@@ -93,7 +103,8 @@ def carry_out(
     if not dialogue.is_dry_run:
         method.write(plan, dialogue)
     if plan.failures:
-        made = plural(len(plan.changes), "change")
+        changes = plan.replacement.differences if plan.replacement else plan.changes
+        made = plural(len(changes), "change")
         state = "would not be complete" if dialogue.is_dry_run else f"is not complete ({made} made)"
         subjects = names_of(each.subject for each in plan.failures)
         lines = [f"the {wording.noun} {state}: see the reasons above for {subjects or 'that'}"]

@@ -7,55 +7,127 @@ and a revoked token would work again.
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from hashlib import sha256
+from typing import NamedTuple
 
-from pmxcfs.core.history.db_reader import Revision
 from pmxcfs.core.pve import users
 from pmxcfs.core.pve.entries import entries_of, with_entries
 from pmxcfs.core.pve.files import LOGIN_SECRETS, is_ticket_key, pair_of
 from pmxcfs.core.pve.guests import lock_of
 from pmxcfs.core.pve.needs import USERS
-from pmxcfs.core.tree.guests import parse_guest_path
-from pmxcfs.tools.planner.decisions import Decision, Kind, Reason, Subject
-from pmxcfs.tools.planner.plan import FileChange, Files, Plan, is_restorable, places_of
-from pmxcfs.tools.restore.proposals.installations import Source, ThisHost, is_wiped
-from pmxcfs.tools.timeline.recorded import ABSENT, DIRECTORY, UNKNOWN, State, Timeline, Transition
+from pmxcfs.core.tree.entry import Entry
+from pmxcfs.core.tree.tree import Tree
+from pmxcfs.tools.check import Ask, ask_nothing
+from pmxcfs.tools.planner.decisions import Decision, Kind, Reason
+from pmxcfs.tools.planner.plan import (
+    FileChange,
+    Files,
+    Plan,
+    files_after,
+    is_restorable,
+    places_of,
+    unit_at,
+)
+from pmxcfs.tools.restore.proposals.installations import Source, ThisHost, is_wiped, snapshot_of
+from pmxcfs.tools.restore.proposals.later_versions import Later, settle_later_versions
+from pmxcfs.tools.timeline.recorded import (
+    ABSENT,
+    DIRECTORY,
+    UNKNOWN,
+    State,
+    Timeline,
+    Transition,
+    in_order,
+)
 
-_Later = dict[bytes, list[Transition]]
-"""The changes of each file after the backup."""
+
+def is_tree_lost(here: ThisHost, source: Source) -> bool:
+    """Whether the database is damaged, missing or wiped. An intact tree is replaced on purpose."""
+    files = here.snapshot.files
+    return not (here.is_sound and files) or is_wiped(files, source.snapshot.files)
 
 
 def plan_roll_forward(
-    here: ThisHost, source: Source, timeline: Timeline | None, revisions: Sequence[Revision]
+    here: ThisHost,
+    source: Source,
+    timeline: Timeline | None,
+    ask: Ask = ask_nothing,
+    *,
+    earlier_end: int | None = None,
 ) -> Plan:
-    """Return the changes to a backup's files. An intact tree is replaced on purpose."""
-    backup, root = source.snapshot.files, source.tree.root
-    if here.is_sound and here.snapshot.files and not is_wiped(here.snapshot.files, backup):
+    """Return the changes to a backup's files. The plan's next steps are not proven yet.
+
+    Args:
+        here: this host.
+        source: the backup.
+        timeline: the history, if it can be read.
+        ask: gives the result check the answers of Proxmox VE.
+        earlier_end: the revision up to which an earlier restore has rolled this backup forward.
+            Repeating that restore gives the same files, although the tree is intact by then.
+    """
+    is_lost = is_tree_lost(here, source)
+    if not is_lost and earlier_end is None:
         return Plan()
+    backup, root, present = source.snapshot.files, source.tree.root, here.snapshot.files
+    unchecked = Plan([], [Kind.UNCHECKED.of(None, Reason.NO_LATER_CHANGES)])
     if timeline is None or timeline.begins_ms > ((source.time_s or root.mtime) + 1) * 1000:
-        return Plan([], [] if here.is_sound else [Kind.UNCHECKED.of(None, Reason.NO_LATER_CHANGES)])
-    newer = (x for x in revisions if x.version > root.version and x.time_ms >= root.mtime * 1000)
-    first = next((each.number for each in newer), None)
-    if first is None:
-        return Plan()
-    recent = (
-        x for changes in timeline.paths.values() for x in changes if x.revision.number >= first
-    )
-    later: _Later = {}
-    for each in _before_wipe(sorted(recent, key=lambda x: x.revision.number), backup, timeline):
+        return Plan() if here.is_sound and is_lost else unchecked
+    recent = _changes_after(root, timeline)
+    if earlier_end is not None and not is_lost:
+        recent = [each for each in recent if each.revision.number <= earlier_end]
+    later = _by_path(_before_wipe(recent, backup, timeline))
+    if not source.is_own and not _continues(backup, later):
+        return unchecked
+    files, unknown = _replayed(backup, later, timeline, present)
+    if not is_lost:  # a secret that was set again since the earlier restore stays
+        unknown = [path for path in unknown if present.get(path) == backup.get(path)]
+    plan = settle_later_versions(backup, files, later, timeline, ask)
+    plan.decisions[:0] = _decisions(plan.changes, files_after(backup, plan.changes), source)
+    plan.decisions += (Kind.IMPOSSIBLE.of(unit_at(x), Reason.LATER_CHANGE_UNKNOWN) for x in unknown)
+    return plan
+
+
+class MissedChanges(NamedTuple):
+    """The files that have a later state in the history than in a database.
+
+    Attributes:
+        first_dropped: the first revision of a wipe with which the history ends; None without one.
+    """
+
+    paths: list[bytes]
+    first_dropped: int | None
+
+
+def changes_missing_in(tree: Tree, timeline: Timeline) -> MissedChanges:
+    """Return what a database lacks of the history that continues it."""
+    files = snapshot_of(tree).files
+    recent = _changes_after(tree.root, timeline)
+    wanted = _before_wipe(recent, files, timeline)
+    later = _by_path(wanted)
+    paths = [x for x in sorted(later) if not _is_state_of(files.get(x), later[x][-1].after)]
+    dropped = recent[len(wanted) :]
+    return MissedChanges(paths, dropped[0].revision.number if dropped else None)
+
+
+def _changes_after(root: Entry, timeline: Timeline) -> list[Transition]:
+    """Return the changes since a tree had this root, oldest first."""
+    changes = in_order(each for own in timeline.paths.values() for each in own)
+    for at, each in enumerate(changes):
+        if each.revision.version > root.version and each.revision.time_ms >= root.mtime * 1000:
+            return changes[at:]
+    return []
+
+
+def _by_path(changes: Sequence[Transition]) -> Later:
+    later: Later = {}
+    for each in changes:
         if is_restorable(each.path):
             later.setdefault(each.path, []).append(each)
-    if not source.is_own and not all(
-        _is_state_of(backup.get(x), later[x][0].before) for x in later
-    ):
-        return Plan([], [Kind.UNCHECKED.of(None, Reason.NO_LATER_CHANGES)])
-    files, unknown = _replayed(backup, later, timeline, here.snapshot.files)
-    paths = sorted(backup.keys() | files.keys(), key=lambda path: (path in files, path))
-    changes = [
-        FileChange(x, backup.get(x), files.get(x)) for x in paths if backup.get(x) != files.get(x)
-    ]
-    decisions = [*_decisions(changes, files, source)]
-    decisions += (Kind.IMPOSSIBLE.of(_subject(x), Reason.LATER_CHANGE_UNKNOWN) for x in unknown)
-    return Plan(changes, decisions)
+    return later
+
+
+def _continues(backup: Files, later: Later) -> bool:
+    """Whether each file's first change has replaced the backup's version."""
+    return all(_is_state_of(backup.get(path), own[0].before) for path, own in later.items())
 
 
 def _before_wipe(changes: list[Transition], backup: Files, timeline: Timeline) -> list[Transition]:
@@ -90,7 +162,7 @@ def _is_state_of(text: bytes | None, state: State) -> bool:
 
 
 def _replayed(
-    backup: Files, later: _Later, timeline: Timeline, readable: Files
+    backup: Files, later: Later, timeline: Timeline, readable: Files
 ) -> tuple[Files, list[bytes]]:
     """Return the files after the later changes, and the paths whose last content is not known."""
 
@@ -130,13 +202,8 @@ def _replayed(
 def _decisions(changes: Sequence[FileChange], files: Files, source: Source) -> Iterator[Decision]:
     guests = places_of(files)
     for change in changes:
-        subject = _subject(change.path)
+        subject = unit_at(change.path)
         if change.after is not None:
             yield Kind.EFFECT.of(subject, Reason.ROLLED_FORWARD)
         elif subject not in guests:
             yield Kind.EFFECT.of(subject, Reason.REMOVED_LATER, backup=source.argument)
-
-
-def _subject(path: bytes) -> Subject:
-    guest = parse_guest_path(path)
-    return guest.vmid if guest else path

@@ -18,6 +18,7 @@ from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools.ctl import app
 from pmxcfs.tools.offline.guests import add
 from pmxcfs.tools.offline.import_extract import extract
+from pmxcfs.tools.timeline.lookup import PastVersion
 from tests.support.accident_model import corosync_conf
 from tests.unit.tools.reports import member, status
 
@@ -379,6 +380,20 @@ def test_an_unsafe_revert_is_refused(run, tmp_path, kept, changes, host, said):
     _, error, has_changed = run("restore --revert BACK", host)
     assert said in error
     assert not has_changed
+
+
+@pytest.mark.parametrize("changes", [[[OWN, "", FILES[OWN], None]], None], ids=["files", "host"])
+def test_a_revert_to_a_damaged_state_claims_no_success(run, tmp_path, monkeypatch, changes):
+    intact = {100: [PastVersion(OWN.encode(), b"rootfs: local:100/a.raw\n", 0)]}
+    monkeypatch.setattr("pmxcfs.tools.timeline.lookup.versions_of", lambda _: intact)
+    monkeypatch.setattr("pmxcfs.tools.restore.procedure.replace_host", lambda *_: [])
+    (place := tmp_path / "BACK").mkdir()
+    write_tree({OWN: ""}, place / "config.db")
+    record = {"format": 1, "node": "node1", "changes": changes}
+    (place / "way-back.json").write_text(json.dumps(record))
+    output, error, _ = run("restore --revert BACK", Host(files=NEW, conf=""))
+    assert "the configuration of guest 100 is empty" in output
+    assert "is not complete" in error
 
 
 def test_a_revert_to_a_cluster_that_cannot_be_probed_needs_an_answer(run, tmp_path):
