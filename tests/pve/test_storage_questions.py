@@ -89,8 +89,9 @@ def test_a_local_storage_of_another_node_is_asked_over_ssh(start):
 def test_a_whole_host_is_checked_while_its_daemon_is_down(start):
     _, run = start(1, "node1", "memory: 12x\\n")
     run("node1", f"cd /; rm {IMAGE}; systemctl stop pve-cluster")
-    said = run("node1", f"{RESTORE} --last-node")
+    said = run("node1", f"{RESTORE} --last-node", status=1)
     print(said)
+    assert "do not work afterwards: guest 100 (Proxmox VE cannot parse" in said
     assert f"volumes that were deleted: guest 100 ({VOLUME})" in said
     assert "Proxmox VE warns about guest 100 (line 1" in said
     assert "not checked" not in said

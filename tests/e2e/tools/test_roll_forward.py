@@ -46,12 +46,12 @@ def test_a_newer_guest_returns_and_a_revoked_token_does_not(make_lab, loss):
     assert cook.run("node1", CONTENT) == wanted
 
 
-def failure(cook, line, label="\n +"):
-    """Run a command that ends with status 1. Return its output, and its last command."""
+def failure(cook, line, name="100"):
+    """Run a command that ends with status 1. Return its output, and its undo of a guest."""
     ended = cook.shell("node1", line)
     said = ended.stdout.decode()
     assert ended.exit_status == 1, said
-    return said, re.findall(f"{label}(pmxcfs-ctl .*)", said)[-1]
+    return said, re.findall(f"pmxcfs-ctl undo .*/{name}.conf", said)[-1]
 
 
 def test_an_accident_in_the_history_or_the_backup_is_named_with_its_repair(make_lab):
@@ -88,6 +88,6 @@ def test_the_restore_of_only_the_database_names_the_later_changes(make_lab, loss
     assert all(name in said.partition("lacks: ")[2] for name in ("101", "106", "user.cfg"))
     cook.run("node1", "systemctl start pve-cluster")
     cook.until("node1", "pmxcfs-ctl status | grep writable")
-    _, further = failure(cook, re.findall("pmxcfs-ctl undo .*", said)[0] + " --yes", "anyway: ")
+    _, further = failure(cook, re.findall("pmxcfs-ctl undo .*", said)[0] + " --yes", "101")
     cook.run("node1", f"{further} --yes")  # undo only removes a guest by name
     assert cook.run("node1", guests) == wanted
