@@ -75,7 +75,7 @@ RUN pip install -q --no-compile --no-deps --require-hashes -r /tmp/lab.txt && rm
     && python3 -c 'import jinja2, msgspec, pytest, testinfra, yaml'
 COPY --from=build /own /opt/pmxcfs
 COPY lab/container/lab-* /usr/local/bin/
-ENV PMXCFS_LAB_IN_IMAGE=1 PMXCFS_LAB_LISTEN=0.0.0.0
+ENV PMXCFS_LAB_IN_IMAGE=1
 WORKDIR /project
 HEALTHCHECK --interval=2s --start-period=120s CMD ["test", "-e", "/dev/shm/lab-is-ready"]
 ENTRYPOINT ["tini", "-s", "--", "lab-entrypoint"]

@@ -41,7 +41,11 @@ configure_system() {
     install -D -m 600 "$key" "$ROOT/home/vagrant/.ssh/authorized_keys"
     chroot "$ROOT" chown -R vagrant: /home/vagrant
     # The host's name servers and apt settings do not belong in a box that may be passed on.
-    rm -f "$ROOT/etc/resolv.conf" "$ROOT/etc/apt/apt.conf.d/99mmdebstrap" "$ROOT"/etc/ssh/ssh_host_{rsa,ecdsa}_key*
+    rm -f "$ROOT/etc/resolv.conf" "$ROOT/etc/apt/apt.conf.d/99mmdebstrap"
+    # Everyone with the box would know its host keys, so each machine makes its own.
+    rm -f "$ROOT"/etc/ssh/ssh_host_*
+    install -m 644 lab/box-host-key.service "$ROOT/etc/systemd/system/"
+    chroot "$ROOT" systemctl -q enable box-host-key.service
     echo pmxcfs-lab >"$ROOT/etc/hostname"
     printf '127.0.0.1 localhost\n127.0.1.1 pmxcfs-lab\n' >"$ROOT/etc/hosts"
     echo 'vagrant ALL=(ALL) NOPASSWD: ALL' >"$ROOT/etc/sudoers.d/vagrant"
@@ -50,7 +54,7 @@ configure_system() {
     printf 'auto lo eth0\niface lo inet loopback\niface eth0 inet dhcp\n' >"$ROOT/etc/network/interfaces"
     # OpenSSH's default key exchange is slow under emulation.
     printf '%s\n' 'KexAlgorithms curve25519-sha256,ecdh-sha2-nistp256' 'LoginGraceTime 0' 'UsePAM no' \
-        >"$ROOT/etc/ssh/sshd_config.d/box.conf"
+        'HostKey /etc/ssh/ssh_host_ed25519_key' >"$ROOT/etc/ssh/sshd_config.d/box.conf"
     mkdir -p "$ROOT/etc/systemd/system.conf.d"
     printf '[Manager]\nDefaultTimeoutStartSec=infinity\n' >"$ROOT/etc/systemd/system.conf.d/box.conf"
     : >"$ROOT/etc/machine-id"
@@ -95,7 +99,7 @@ install_tools
 mkdir -p "$FOLDER"
 exec 9>"$FOLDER/lock" && flock 9
 DEB=${DEB:-$(packaging/build-deb.sh "$RELEASE" | tail -n 1)}
-made_of=$(cat lab/build-box.sh "$DEB" | sha256sum)
+made_of=$(cat lab/build-box.sh lab/box-host-key.service "$DEB" | sha256sum)
 if [ ! -e "$BOX" ] || [ "$(cat "$FOLDER/made-of" 2>/dev/null)" != "$made_of" ]; then
     say "installing Debian and ${DEB##*/}, which takes a few minutes"
     rm -rf --one-file-system "$WORK"

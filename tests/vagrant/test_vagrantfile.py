@@ -45,6 +45,9 @@ def test_vagrant_up_in_a_new_clone_makes_a_cluster_and_destroy_removes_it(clone)
         said = vagrant("ssh", "node1", "-c", f"timeout 600 sh -c '{WRITE}'; {look}; true")
         assert said.split() == ["active", "active", "/srv/pmxcfs/lab/pmxcfs_lab"]
         assert vagrant("ssh", "node2", "-c", "sudo cat /etc/pve/greeting").split() == ["hello"]
+        show = "cut -d' ' -f2 /etc/ssh/ssh_host_*_key.pub"
+        [one], [two] = (vagrant("ssh", node, "-c", show).split() for node in ("node1", "node2"))
+        assert one != two
     finally:
         vagrant("destroy", "--force")
     assert "node1" not in subprocess.check_output(["virsh", "list", "--all"], text=True)

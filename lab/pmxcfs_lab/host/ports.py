@@ -1,7 +1,6 @@
 """The host's side of forwarded ports: their sockets, their forwarder, and their faults."""
 
 import json
-import os
 import socket
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
@@ -12,13 +11,10 @@ from pathlib import Path
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.eventually import PATIENCE, QUICK_POLL_S, wait_while
 from pmxcfs_lab.host import container, processes
+from pmxcfs_lab.host.listen_address import listen_address
 from pmxcfs_lab.host.record import Layout, existing_labs, lab_lock, read_record
 from pmxcfs_lab.node import forward
 from pmxcfs_lab.plan import IN_NESTED_KERNEL, Plan
-
-HOST = "127.0.0.1"
-LISTEN = os.environ.get("PMXCFS_LAB_LISTEN") or HOST
-"""The address to bind. In a container, published ports do not arrive on the loopback interface."""
 
 APPLIED_WITHIN_S = 20.0 * PATIENCE
 
@@ -163,7 +159,7 @@ def bound_socket(port: int) -> socket.socket:
         port = container.port_on_host(port)
     with socket.socket() as bound:
         bound.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
-        bound.bind((LISTEN, port))
+        bound.bind((listen_address(), port))
         # A socket only keeps its port after it has stopped listening if it asked for that number.
         if not port:
             return bound_socket(bound.getsockname()[1])

@@ -8,6 +8,7 @@ from dataclasses import replace
 import pytest
 from pmxcfs_lab import Capability, LabError
 from pmxcfs_lab.host import ports
+from pmxcfs_lab.host.listen_address import LOOPBACK
 from pmxcfs_lab.host.record import Layout, existing_labs
 from pmxcfs_lab.plan import make_plan
 
@@ -53,9 +54,9 @@ def test_a_port_that_does_not_listen_is_still_taken(tmp_path):
         with pytest.raises(LabError, match=f"cannot use the host port {port}"):
             bind(tmp_path / "second", stack, port)
         with pytest.raises(OSError, match="in use"):
-            socket.create_server((ports.HOST, port)).close()
+            socket.create_server((LOOPBACK, port)).close()
         with pytest.raises(ConnectionRefusedError):
-            socket.create_connection((ports.HOST, port)).close()
+            socket.create_connection((LOOPBACK, port)).close()
 
 
 def test_a_node_does_not_return_to_a_port_that_another_lab_has_taken(tmp_path):

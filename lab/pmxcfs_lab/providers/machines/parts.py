@@ -8,7 +8,8 @@ from pathlib import Path
 
 from pmxcfs_lab.errors import LabError
 from pmxcfs_lab.host import cgroups, root_disk
-from pmxcfs_lab.host.ports import HOST, host_ports
+from pmxcfs_lab.host.listen_address import LOOPBACK
+from pmxcfs_lab.host.ports import host_ports
 from pmxcfs_lab.host.record import STATE_ROOT, Layout
 from pmxcfs_lab.host.root_disk import RootDisk
 from pmxcfs_lab.node import boot, host
@@ -108,7 +109,9 @@ def access(layout: Layout, node: str) -> Access:
     ssh_port, api_port = ports[SSH], ports[API]
     password = (layout.secrets / "password").read_text()
     key = layout.secrets / "key"
-    return Access(HOST, ssh_port, api_port, password, str(key), f"https://{HOST}:{api_port}")
+    return Access(
+        LOOPBACK, ssh_port, api_port, password, str(key), f"https://{LOOPBACK}:{api_port}"
+    )
 
 
 def _make_secrets(folder: Path) -> None:
