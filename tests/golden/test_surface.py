@@ -1,6 +1,7 @@
 """The commands, options and make targets that the previous release's manual shows still exist.
 
 ``surface.txt`` lists them. To remove one, delete its line, and list it in the changelog.
+``headings.txt`` lists the headings of the manual that a release has printed.
 """
 
 import re
@@ -48,3 +49,10 @@ def test_released_interface_is_still_accepted(program):
     accepted = set(accepted_by(program))
     assert released
     assert [line for line in released if line not in accepted] == []
+
+
+def test_each_printed_heading_is_on_its_page_or_is_a_link_there():
+    for line in (Path(__file__).parent / "headings.txt").read_text().splitlines():
+        page, heading = line.split(": ", 1)
+        text = (ROOT / "docs" / page).read_text()
+        assert f"# {heading}\n" in text or f"[{heading}](" in text, line
