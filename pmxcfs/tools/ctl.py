@@ -23,6 +23,7 @@ from pmxcfs.core.terminal.output import (
 )
 from pmxcfs.tools.backup.command_line import backup
 from pmxcfs.tools.cluster import command_line as cluster
+from pmxcfs.tools.cluster import probe
 from pmxcfs.tools.explain import no_answer
 from pmxcfs.tools.explain.explain import findings, gather, with_one_step
 from pmxcfs.tools.explain.host_probes import last_reset
@@ -142,6 +143,16 @@ def status(as_json: AsJson = False, run_dir: RunDir = RUN_DIR) -> None:
 @app.command()
 def explain(
     as_json: AsJson = False,
+    probed: Annotated[
+        probe.Nodes | None,
+        typer.Option(
+            "--probe",
+            help=(
+                "Only check that the missing nodes, or all other nodes, are silent at each of "
+                "their addresses. The status is 1 if one answers, or cannot be probed."
+            ),
+        ),
+    ] = None,
     run_dir: RunDir = RUN_DIR,
     state_dir: StateDir = STATE_DIR,
     mountpoint: MountPoint = MOUNTPOINT,
@@ -164,7 +175,13 @@ def explain(
     Examples:
       pmxcfs-ctl explain
       pmxcfs-ctl explain --json | jq -r '.causes[].code'
+      pmxcfs-ctl explain --probe missing
     """
+    if probed is not None:
+        if as_json:
+            raise typer.BadParameter("--probe has no JSON output: use its exit status")
+        probe.require_silent(probed)
+        return
     try:
         facts = gather(run_dir, is_thorough=True)
     except UnreachableError as error:

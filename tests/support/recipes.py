@@ -29,7 +29,7 @@ _VARIABLE = re.compile(r"\$\{([A-Z][A-Z0-9_]*):\?\}")
 _EXAMPLE = re.compile(r"`([A-Z][A-Z0-9_]*)=([^`\s]+)`")
 _LOOKS = (
     *("cat ", "ls ", "grep ", "corosync-quorumtool -s", "corosync-cfgtool -s"),
-    *("pmxcfs-ctl status", "pmxcfs-ctl history", "pmxcfs-ctl diff"),
+    *("pmxcfs-ctl status", "pmxcfs-ctl history", "pmxcfs-ctl diff", "pmxcfs-ctl explain --probe"),
     *("pmxcfs-db check", "pmxcfs-db diff", "pmxcfs-db dump", "pmxcfs-db repair --dry-run"),
     *("ha-manager status", "ssh 10.97.0.1 corosync-cmapctl"),
 )

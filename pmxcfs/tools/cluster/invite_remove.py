@@ -16,7 +16,7 @@ from pmxcfs.tools.cluster import conf_update
 from pmxcfs.tools.cluster.invitation import Invitation
 from pmxcfs.tools.executor.dialogue import ask_yes_no, require_confirmation
 from pmxcfs.tools.explain.corosync_probes import query_corosync
-from pmxcfs.tools.system import host
+from pmxcfs.tools.system import host, peers
 from pmxcfs.tools.system.host import KEY
 
 
@@ -172,7 +172,8 @@ def _report_removed(name: str) -> None:
 def _force_quorum(*, assume_yes: bool) -> None:
     """Lower the expected votes to regain quorum, so that an offline host can be removed.
 
-    The operator must first confirm that all absent hosts are switched off.
+    The operator must first confirm that all absent hosts are switched off. Fail if one of them
+    answers.
     """
     votes = query_corosync().votes
     if votes is None:
@@ -181,11 +182,20 @@ def _force_quorum(*, assume_yes: bool) -> None:
         )
     present = {member["name"] for member in host.present_members()} | {host_name()}
     hosts = parse(conf_update.current_conf()).hosts
-    absent = [each.name for each in hosts if each.name not in present and each.votes]
+    absent = {
+        each.name: each.addresses for each in hosts if each.name not in present and each.votes
+    }
+    if answering := peers.answering(absent):
+        name, address = min(answering.items())
+        raise CommandError(
+            f"nothing was changed. {host_name()} has no quorum, but {name} answers at {address}, "
+            "so forcing quorum could cause a split brain. Run pmxcfs-ctl explain on that host, or "
+            "power it off"
+        )
     question = (
         f"{host_name()} has no quorum: it has {votes['present']} of {votes['expected']} votes, so "
         "quorum has to be forced. A host that is still running then causes a split brain, and "
-        f"one side's changes will be lost. Have you powered off {join_words(absent)}?"
+        f"one side's changes will be lost. Have you powered off {join_words([*absent])}?"
     )
     if absent and not (assume_yes or ask_yes_no(question)):
         raise CommandError(f"nothing was changed. {question} If so, pass --yes")

@@ -78,14 +78,19 @@ def _udp_socket(address: str) -> socket.socket:
 
 
 def answers(address: str) -> bool:
-    """Whether a connection is accepted or refused. A host behind its firewall still answers ARP."""
+    """Whether a connection is accepted or refused, or else ARP or a ping is answered.
+
+    A host behind its firewall still answers ARP, but only in its own subnet.
+    """
     run_tool("ip", "neighbour", "flush", "to", address)  # an old answer is no evidence
     try:
         socket.create_connection((address, SSH_PORT), ARP_S_MAX).close()
     except ConnectionRefusedError:
         return True
     except OSError:
-        return "REACHABLE" in (run_tool("ip", "neighbour", "show", "to", address) or "")
+        if "REACHABLE" in (run_tool("ip", "neighbour", "show", "to", address) or ""):
+            return True
+        return " ttl=" in (run_tool("ping", "-n", "-c3", "-i0.2", "-w1", address) or "")
     return True
 
 

@@ -198,7 +198,7 @@ def test_the_recipes_that_take_addresses_work_with_ipv6(start, daemon):
     admin.until("node3", "corosync-quorumtool -s | grep 'Quorate: *No'")
     is_alone, are_others_off, *_ = steps_of(Recipe.MAJORITY_DEAD)
     type_in(admin, [is_alone])
-    assert admin.attempt("node3", are_others_off.command).stdout.startswith(b"check ")
+    assert admin.attempt("node3", are_others_off.command).stdout.startswith(b"node1 answers at")
     type_in(admin, steps_of(Recipe.COPY_COROSYNC_FILES), MEMBER="fd00:97::1")
     admin.until("node3", WRITE)
 

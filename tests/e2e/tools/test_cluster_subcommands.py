@@ -82,6 +82,18 @@ def test_unused_invitation_does_not_affect_quorum_and_can_be_revoked(
     cook.run("node1", "touch /etc/pve/writable")
 
 
+def test_a_node_that_is_only_cut_off_does_not_force_quorum_to_remove_a_host(make_lab):
+    """Like a firewall, the lab's partition lets ARP pass."""
+    cook = Cook(lab := make_lab(2))
+    lab.partition("2")
+    eventually(partial(is_read_only, cook, "node1"), within_s=WITHIN_S)
+    refused = cook.shell("node1", "pmxcfs-ctl cluster remove node2 --yes")
+    assert refused.exit_status == 1
+    assert b"node2 answers" in refused.stdout
+    cook.run("node1", "grep node2 /etc/pve/corosync.conf && ! touch /etc/pve/forced")
+    lab.down()
+
+
 @pytest.mark.tier("release")
 def test_dead_host_is_removed_once_confirmed_off_and_can_rejoin(
     make_lab,
@@ -89,6 +101,7 @@ def test_dead_host_is_removed_once_confirmed_off_and_can_rejoin(
     lab = make_lab(2, options=Options(crypto=True))
     cook = Cook(lab)
     lab.kill("node2")
+    cook.run("node2", "ip link set eth0 down")
     eventually(partial(is_read_only, cook, "node1"), within_s=WITHIN_S)
     on_terminal = "script -qec 'pmxcfs-ctl cluster remove node2' /dev/null"
     refused = cook.shell("node1", on_terminal, b"no\n")
@@ -100,6 +113,7 @@ def test_dead_host_is_removed_once_confirmed_off_and_can_rejoin(
     is_well(cook, "node1")
     cook.run("node1", "echo new >/etc/pve/greeting")
 
+    cook.run("node2", "ip link set eth0 up")
     lab.start("node2")  # with the old corosync.conf, as after a repair of the host
     invitation = cook.run("node1", "pmxcfs-ctl cluster invite node2 10.97.0.2")
     cook.run("node1", "ip link set eth0 down")

@@ -163,6 +163,24 @@ def test_a_node_without_quorum_is_not_taken_for_the_last_one_while_another_runs(
         wait_until_writable(cook)
 
 
+def test_a_node_behind_a_router_that_only_answers_pings_is_not_silent(cook):
+    conf = "/etc/corosync/corosync.conf"
+    routed = "nodelist {\nnode {\nname: far\nnodeid: 9\nring0_addr: 10.97.0.1\n}\n}\n"
+    pings = "/proc/sys/net/ipv4/icmp_echo_ignore_all"
+    wall = "table ip wall { chain in { type filter hook input priority 0; tcp dport 22 drop; }; }"
+    probe = f"mount --bind routed.conf {conf} && pmxcfs-ctl explain --probe missing"
+    cook.run("gamma", f"printf '{routed}' >routed.conf")
+    cook.run("silent", f"nft '{wall}'")
+    try:
+        assert b"far is silent" in cook.run("gamma", f"unshare --mount sh -c '{probe}'")
+        cook.run("silent", f"echo 0 >{pings}")
+        ended = cook.shell("gamma", f"unshare --mount sh -c '{probe}'")
+        assert ended.exit_status == 1
+        assert b"far answers at 10.97.0.1" in ended.stdout
+    finally:
+        cook.run("silent", f"echo 1 >{pings}; nft delete table ip wall")
+
+
 def steps_of(page, title):
     return recipe_named(page, title, sets_variables=False).steps
 
@@ -279,15 +297,25 @@ def test_pasted_maintenance_runs_to_its_end_and_loses_nothing(cook, page, title)
 def test_the_last_node_forces_quorum_only_when_the_others_are_silent_on_every_link(make_lab):
     cook = Cook(lab := make_lab(2, options=Options(links=2, crypto=True)))
     recipe = recipe_named("recovery.md", "Too few nodes are left for quorum")
-    _, pings = recipe.checks
+    _, probe = recipe.checks
+
+    def refusal():
+        ended = cook.shell("node2", probe.command)
+        assert ended.exit_status == 1
+        return ended.stdout.decode()
+
     cook.run("node1", "systemctl stop pve-cluster corosync; ip link set eth0 down")
     cook.until("node2", "corosync-quorumtool -s | grep '^Quorate: *No'")
     cook.run("node2", "sed -i 's/ring0_addr: 10.97.0./ring0_addr: node/' /etc/corosync/*.conf")
-    assert cook.shell("node2", pings.command).stdout == b"check 10.98.0.1\n"
+    assert "node1 is silent at node1\nnode1 answers at 10.98.0.1\n" in refusal()
 
     cook.run("node1", "ip link set eth1 down")
     cook.run("node2", "cp /etc/hosts hosts; grep -v node1 hosts >/etc/hosts")
-    assert cook.shell("node2", pings.command).stdout.endswith(b"check node1\n")
+    assert "node1 cannot be probed at node1: the name does not resolve" in refusal()
+    cook.run("node2", "ip route del default")
+    for address in ("127.0.1.1", "192.0.2.1"):
+        cook.run("node2", f"(grep -v node1 hosts; echo {address} node1) >/etc/hosts")
+        assert f"no route to another machine at {address}" in refusal()
 
     cook.run("node2", "cat hosts >/etc/hosts")
     last = recipe_named("cluster.md", "Recreate corosync's files").checks + recipe.steps
