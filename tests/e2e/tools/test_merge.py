@@ -3,6 +3,8 @@
 import pytest
 from pmxcfs_lab.eventually import eventually
 from pmxcfs_lab.faults.split_brain import ForcedQuorum
+from pmxcfs_lab.faults.stalls import DiskStall
+from pmxcfs_lab.plan import Options
 
 from tests.e2e.nodes import PYTHON, REPOSITORY
 from tests.e2e.recipes import Cook
@@ -75,6 +77,38 @@ def test_the_manuals_recipe_merges_the_changes_of_both_sides(lab):
     assert b"nothing to merge" in cook.run("node1", "pmxcfs-ctl merge")
     for node in ("node1", "node2"):
         assert cook.run(node, "pmxcfs-ctl explain") == b"%b is writable.\n" % node.encode()
+
+
+@pytest.mark.tier("release")
+@pytest.mark.lab_has("namespaces")
+def test_a_crash_behind_a_stalled_disk_loses_no_change_and_the_writer_can_merge(make_lab):
+    """node1 crashes before it has stored the merge base. It could not save anything itself."""
+    cook = Cook(lab := make_lab(3, options=Options(disk=True)))
+    cook.run("node1", BEFORE)
+    lab.trees_are_equal()
+    stall, split = DiskStall("node1"), ForcedQuorum((("node3",),))
+    stall.inject(lab)
+    split.split(lab)
+    cook.run("node2", "echo 'memory: 8192' >>/etc/pve/nodes/node1/qemu-server/100.conf")
+    cook.until("node1", f"grep 8192 {GUESTS}/100.conf")
+    lab.kill("node1", ["pmxcfs"])
+    stall.heal(lab)
+    lab.wait(["node1", "node2"], busy=True)
+    cook.run("node3", "for turn in $(seq 20); do echo $turn >/etc/pve/notes; done")
+    split.reconnect(lab)
+
+    cook.until("node1", "pmxcfs-ctl status | grep 'that the cluster does not have'")
+    without_base = cook.shell("node1", "pmxcfs-ctl merge --yes")
+    assert without_base.exit_status == 1
+    assert b"nothing is merged automatically" in without_base.stdout
+    assert b"+memory: 8192" in without_base.stdout
+    cook.run("node1", f"grep 20 /etc/pve/notes && ! grep 8192 {GUESTS}/100.conf")
+
+    cook.run("node2", "pmxcfs-ctl merge --yes")
+    lab.trees_are_equal()
+    cook.run("node1", f"grep 20 /etc/pve/notes && grep 8192 {GUESTS}/100.conf")
+    assert b"nothing to merge" in cook.run("node1", "pmxcfs-ctl merge")
+    lab.down()
 
 
 @pytest.mark.tier("release")
