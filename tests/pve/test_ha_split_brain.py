@@ -2,6 +2,7 @@
 
 import json
 import os
+import re
 import time
 
 import pytest
@@ -63,5 +64,5 @@ def test_merge_leaves_the_guests_where_they_run(cluster):
     cluster.run("node3", "until pmxcfs-ctl explain | grep 'ctl merge'; do sleep 1; done")
     merge = cluster.lab.exec("node3", "pmxcfs-ctl", "merge", "--yes")
     assert merge.exit_status == 1
-    assert b"guest 101 is managed by HA" in merge.stdout
+    assert re.search(rb"guests? 101( and 102)? is managed by HA", merge.stdout)
     assert_unharmed(cluster)

@@ -105,7 +105,7 @@ def test_unambiguous_changes_are_merged_and_none_reaches_the_wrong_resource(lab)
     run(lab, "node1", REPORT_STOPPED)
     printed = run(lab, "node1", "pmxcfs-ctl merge --yes", status=1)
     print(printed)
-    assert "+memory: 8192" in printed
+    assert re.search(r"guest 100 [^[]*memory 64 -> 8192", printed)
     records_ids = "used-guest-ids" in run(lab, "node2", "find . -type f")  # since Proxmox VE 9.3
     assert f"\n{5 + records_ids} changes merged, 8 left for you: see " in printed
     after = json.loads(run(lab, "node2", READ))
@@ -129,5 +129,6 @@ def test_unambiguous_changes_are_merged_and_none_reaches_the_wrong_resource(lab)
     merged = run(lab, "node2", "cat user.cfg")
     rewritten = run(lab, "node2", "pveum group add x; pveum group delete x; cat user.cfg")
     # Proxmox VE 9.3 ends each pool with its list of VNets, even if that is empty.
-    rewritten = re.sub(r"(?m)^(pool(:[^:\n]*){4}:):$", r"\1", rewritten)
-    assert sorted(merged.split()) == sorted(rewritten.split())
+    empty_list = re.compile(r"(?m)^(pool(:[^:\n]*){4}:):$")
+    ours, theirs = (sorted(empty_list.sub(r"\1", each).split()) for each in (merged, rewritten))
+    assert ours == theirs

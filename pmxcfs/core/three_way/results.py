@@ -25,32 +25,36 @@ class Removals(Enum):
 
 @unique
 class ConflictReason(Enum):
-    """Why a change is not merged. Its file or entry is printed before the sentence, as "it"."""
+    """Why a change is not merged. ``tools.planner.decisions`` explains the templates."""
 
-    BOTH = "both sides have changed it"
-    OVERLAP = "both sides have changed the same lines"
-    REMOVED_IN_CLUSTER = "the cluster has removed it, but this node has changed it"
-    REMOVED_HERE = "this node has removed it, but the cluster has changed it"
+    BOTH = "both sides have changed {subjects}"
+    OVERLAP = "both sides have changed the same lines of {subjects}"
+    REMOVED_IN_CLUSTER = "removed in the cluster, but changed on this node: {subjects}"
+    REMOVED_HERE = "removed on this node, but changed in the cluster: {subjects}"
     FIREWALL = (
-        "both sides have changed this firewall, and the combined options could lock somebody out"
+        "both sides have changed a firewall, and the combined options could lock somebody out: "
+        "{subjects}"
     )
-    NUMBER = "each side has given this VMID to a new guest of its own"
-    OTHER_GUEST = "one side may have given this VMID to another guest"
-    LOCKED = "a task has locked this guest"
-    IN_USE = "{details}, so its configuration is neither moved nor removed"
-    NO_PLACE = "the cluster has removed the parent directory, or has something else at this path"
-    PAIR = "both sides have renewed this key or its certificate"
-    UNKNOWN_BASE = "it is not known which side has changed it"
-    UNKNOWN_SECRET = "it is an unknown file that may contain a key that is in use"
-    NEVER = "it is never merged"
-    NAMES = "it refers to {details}, which differs between the two sides"
-    NAMED = "this node has removed or replaced {details}, which the cluster still refers to"
-    CLAIMED = "both sides have made a change that affects {details}"
-    UNSAFE_RESULT = "the merged configuration would be inconsistent, as explained below"
-    REMOVAL = "removed on this node"
-    WITH_REMOVAL = "it depends on the removal of {details}"
-    AWAITS_REMOVALS = "it is only safe together with this node's file removals"
-    EARLIER = "it was merged before, and may have been reverted since"
+    NUMBER = "each side has given this VMID to a new guest of its own: {vmids}"
+    OTHER_GUEST = "one side may have given this VMID to another guest: {vmids}"
+    LOCKED = "locked by a task: {subjects}"
+    IN_USE = "{each}{subjects} {state}, so its configuration is neither moved nor removed"
+    NO_PLACE = (
+        "the cluster has removed the parent directory, or has something else at the path: "
+        "{subjects}"
+    )
+    PAIR = "both sides have renewed this key or its certificate: {subjects}"
+    UNKNOWN_BASE = "it is not known which side has changed {subjects}"
+    UNKNOWN_SECRET = "an unknown file may contain a key that is in use: {subjects}"
+    NEVER = "never merged: {subjects}"
+    NAMES = "these refer to something that differs between the two sides: {subjects}"
+    NAMED = "removed or replaced on this node, but the cluster still refers to it: {subjects}"
+    CLAIMED = "a change in the cluster affects the same object or resource as {subjects}"
+    UNSAFE_RESULT = "the merged configuration would be inconsistent, as noted below: {subjects}"
+    REMOVAL = "removed on this node, but kept in the cluster unless you add --removals: {subjects}"
+    WITH_REMOVAL = "these depend on a removal, and wait for --removals: {subjects}"
+    AWAITS_REMOVALS = "only safe together with this node's removals: {subjects}"
+    EARLIER = "merged before, and possibly reverted since: {subjects}"
 
 
 @unique
@@ -130,4 +134,8 @@ class MergedFile(NamedTuple):
 class MergeNote(Enum):
     """What a merge reports besides the conflicts of files."""
 
-    DIRECTORY_WITHOUT_BASE = "only this node has this directory"
+    DIRECTORY_WITHOUT_BASE = "only this node has these directories: {subjects}"
+    WOULD_BREAK = "the cluster's version works, and this node's would not: {subjects}"
+    TOO_MANY = "there are too many conflicts to check a command for this one"
+    MAY_RUN = "{each}{subjects} {state}. Make sure that it is stopped"
+    IS_RECORDED = "a finished merge is also recorded in {subject}, for all nodes to see"

@@ -19,7 +19,7 @@ def merge(
         bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")
     ] = False,
     is_dry_run: Annotated[
-        bool, typer.Option("--dry-run", help="Show the diff without changing anything.")
+        bool, typer.Option("--dry-run", help="Show the plan without changing anything.")
     ] = False,
     with_removals: Annotated[
         bool,
@@ -49,7 +49,7 @@ def merge(
     """Recover the changes that this node lost after a network partition.
 
     If /etc/pve was changed on both sides of a partition (split brain), one side's data replaces the
-    other's, and the losing nodes save a copy of their database. This command shows a diff of the
+    other's, and the losing nodes save a copy of their database. This command shows a table of the
     changes that it would apply from that copy, and asks for confirmation.
 
     Changes that only this node made are applied. Files such as storage.cfg, user.cfg and
@@ -62,7 +62,8 @@ def merge(
     that is running or managed by HA is a conflict. So is a change that would leave the
     configuration inconsistent, such as two guests with the same UUID.
 
-    The exit status is 1 if a conflict or a removal remains, or if --dry-run finds a change.
+    The exit status is 1 if a conflict or a removal remains, if something that was merged is damaged
+    afterwards, or if --dry-run finds a change.
 
     \b
     Examples:

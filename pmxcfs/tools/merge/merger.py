@@ -27,14 +27,16 @@ from pmxcfs.tools.check import Ask
 from pmxcfs.tools.executor.dialogue import ask_yes_no
 from pmxcfs.tools.executor.run import Job, OutdatedPlanError, execute
 from pmxcfs.tools.merge import records, report
-from pmxcfs.tools.merge.conflict_commands import instructions, quote_path
-from pmxcfs.tools.merge.planning import files_of, plan_merge
-from pmxcfs.tools.merge.suggestions import free_vmids, objections_to
+from pmxcfs.tools.merge.conflict_commands import abridged, instructions, quote_path, text_of
+from pmxcfs.tools.merge.planning import Objection, files_of, plan_merge
+from pmxcfs.tools.merge.suggestions import free_vmids, objections_to, renumbered
 from pmxcfs.tools.offline.check import load_undamaged_tree
-from pmxcfs.tools.planner.plan import DIRECTORY, FileChange, Files, Plan, files_after
+from pmxcfs.tools.planner.decisions import Reason
+from pmxcfs.tools.planner.plan import FileChange, Files, Plan, files_after
 from pmxcfs.tools.system.check_facts import CheckFacts
 from pmxcfs.tools.system.mount import Mount
 from pmxcfs.tools.system.proxmox import GuestActivity
+from pmxcfs.tools.timeline.lookup import versions_of
 
 _REMOVALS_MARKER = "removals-offered"
 """A marker file in a conflict directory: ``--removals`` can still apply skipped removals."""
@@ -46,6 +48,7 @@ class _Sides(NamedTuple):
     present: Files
     kept: Files
     ask: Ask
+    objection: Objection
 
 
 @dataclass(slots=True)
@@ -156,7 +159,7 @@ class Merger:
 
         ``path`` is the kept tree that holds these changes. ``removals`` says whether files
         that this node deleted during the split are deleted in the cluster too. Return True if no
-        conflicts or unapplied changes remain, or if the operator has dismissed them.
+        conflicts, unapplied changes or damage remain, or if the operator has dismissed them.
         """
         options = () if removals is Removals.LEAVE else ("--removals",)
         try:
@@ -179,18 +182,27 @@ class Merger:
             latest, conflicts = self._plan(trees, removals, now, ask)
             return latest
 
+        def offer_removals(now: ThreeTrees, mode: Removals) -> None:
+            """Print the command if it would merge one of the changes that wait for it."""
+            waiting = {(x.versions.path, x.name) for x in conflicts if x.is_removal}
+            left = self._plan(now, mode, activity, ask)[1] if waiting else []
+            if waiting - {(x.versions.path, x.name) for x in left}:
+                command = self.command("--removals")
+                report.show_command("To apply this node's removals too:", command)
+
         report.show_origin(plan, path, read_metadata(path), has_base=trees.has_base)
-        report.show_plan(plan, conflicts)
+        is_first = removals is not Removals.ONLY  # the second run applies the skipped removals
+        report.show_plan(plan, activity, is_recorded=trees.has_base and is_first)
         if not trees.has_base:
-            return self._save_without_base(path, plan, conflicts, _Sides(*files_of(trees), ask))
-        report.warn_of_guests(plan, activity)
-        count = _count_changes(plan)
+            sides = _Sides(*files_of(trees), ask, activity.objection)
+            return self._save_without_base(path, plan, conflicts, sides)
+        count = len(plan.changes)
         has_removals = any(each.is_removal for each in conflicts)
         if self.is_dry_run:
-            self._totals.add(count, len(conflicts))
+            self._totals.add(count, _count_left(plan, conflicts))
             purpose = "To run this merge:" if count or conflicts else "To clear the warning:"
             report.show_command(purpose, self.command(*options))
-            self._offer_removals(conflicts)
+            offer_removals(trees, Removals.TOO)
             return not (count or conflicts)
         if not self.assume_yes and (count or has_removals):
             question = f"Merge {plural(count, 'change')} into the cluster?"
@@ -200,7 +212,7 @@ class Merger:
                 else "Finish the merge without applying this node's file removals?",
                 *options,
             ):
-                self._offer_removals(conflicts)
+                offer_removals(trees, Removals.TOO)
                 report.show_command("To discard this node's changes:", self.command("--dismiss"))
                 self._totals.add(0, count + len(conflicts))
                 return False
@@ -218,18 +230,22 @@ class Merger:
             self._totals.add(max(0, count - len(failed)), len(failed) + len(conflicts))
             return False
         present, kept_files = files_of(trees)
-        sides = _Sides(files_after(present, plan.changes), kept_files, ask)
-        # Removals.ONLY is a second run, which applies the file removals that the first skipped.
-        self._finish(path, plan, conflicts, sides, is_first=removals is not Removals.ONLY)
-        self._offer_removals(conflicts)
-        return not conflicts
+        sides = _Sides(files_after(present, plan.changes), kept_files, ask, activity.objection)
+        left = _count_left(plan, conflicts)
+        self._finish(path, plan, conflicts, sides, is_first=is_first)
+        self._totals.add(count, left, _conflict_directory(path) if conflicts else None)
+        if any(each.is_removal for each in conflicts):
+            merged = ThreeTrees(bases, kept, load_undamaged_tree(self.database))
+            offer_removals(merged, Removals.ONLY)
+        return not left
 
     def _plan(
         self, trees: ThreeTrees, removals: Removals, activity: GuestActivity, ask: Ask
     ) -> tuple[Plan, list[Conflict]]:
+        look_up = partial(versions_of, state_dir=self.database.parent, mountpoint=self.mountpoint)
         if self.is_forced:
-            return plan_merge(trees, removals, ask=ask)
-        return plan_merge(trees, removals, activity.objection, ask)
+            return plan_merge(trees, removals, ask=ask, versions_of=look_up)
+        return plan_merge(trees, removals, activity.objection, ask, look_up)
 
     def _bases(self, path: Path, removals: Removals) -> list[Tree]:
         """Load the possible common ancestors for a three-way merge of the kept tree ``path``.
@@ -291,7 +307,6 @@ class Merger:
                 metadata.checksum, branch_of(path), offered.values(), self.mountpoint
             )
         mark_merged(path, metadata)
-        self._totals.add(_count_changes(plan), len(conflicts), directory)
         self._totals.has_finished_any = True
 
     def _save_without_base(
@@ -331,16 +346,14 @@ class Merger:
         sides: _Sides,
     ) -> None:
         records.save_conflicts(conflicts, directory)
-        check = partial(objections_to, sides.present, sides.kept, ask=sides.ask)
-        commands = instructions(conflicts, directory, self.mountpoint, vmids, check)
-        write_atomically(
-            directory / "left.txt", (report.conflict_summary(plan, conflicts) + commands).encode()
+        check = partial(objections_to, sides.present, renumbered(sides.kept, vmids), ask=sides.ask)
+        commands = instructions(
+            conflicts, directory, self.mountpoint, vmids, check, sides.objection
         )
-        out.print(commands, end="")
-
-    def _offer_removals(self, conflicts: Sequence[Conflict]) -> None:
-        if any(each.is_removal for each in conflicts):
-            report.show_command("To apply this node's removals too:", self.command("--removals"))
+        summary = directory / "left.txt"
+        text = report.conflict_summary(plan, conflicts) + text_of(commands)
+        write_atomically(summary, text.encode())
+        out.print(text_of(abridged(commands, summary)), end="")
 
     def _ask(self, question: str, *options: str) -> bool:
         """Ask a yes/no question, and return whether the operator agreed.
@@ -354,9 +367,9 @@ class Merger:
         return False
 
 
-def _count_changes(plan: Plan) -> int:
-    """Count the changes that the plan lists. Removing an emptied directory is not among them."""
-    return sum(change.before is not DIRECTORY for change in plan.changes)
+def _count_left(plan: Plan, conflicts: Sequence[Conflict]) -> int:
+    """Count the conflicts, and the units that are damaged afterwards."""
+    return len(conflicts) + sum(x.reason is Reason.DAMAGED_AFTERWARDS for x in plan.failures)
 
 
 def _goes_on(change: FileChange, failed: Collection[FileChange]) -> bool:

@@ -1,14 +1,14 @@
 """Plans ``pmxcfs-ctl merge``: checks the result of the three-way merge, and states its decisions.
 
 ``pmxcfs.core.three_way`` merges each file. A change that causes a finding of the result check is
-vetoed, and the merge is repeated, so that whatever depends on that change is held back too.
+vetoed, and the merge is repeated, so that whatever depends on that change is held back too. So is a
+change that would damage a unit which works in the cluster.
 """
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
 from pmxcfs.core.pve.entries import entries_of
-from pmxcfs.core.terminal.output import printable
 from pmxcfs.core.three_way.files import ThreeTrees
 from pmxcfs.core.three_way.plan import (
     directories_to_create,
@@ -18,7 +18,6 @@ from pmxcfs.core.three_way.plan import (
 )
 from pmxcfs.core.three_way.results import (
     Conflict,
-    ConflictReason,
     MergedFile,
     MergeNote,
     Removals,
@@ -26,7 +25,9 @@ from pmxcfs.core.three_way.results import (
 )
 from pmxcfs.core.tree.entry import LOCK_DIRECTORY
 from pmxcfs.tools.check import Ask, Context, ask_nothing
-from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind, Subject
+from pmxcfs.tools.merge.conflict_rows import decisions_of, withheld_by
+from pmxcfs.tools.merge.damage import aftermath_of, no_versions
+from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind, Reason
 from pmxcfs.tools.planner.effects import effects_of
 from pmxcfs.tools.planner.plan import (
     DIRECTORY,
@@ -36,6 +37,7 @@ from pmxcfs.tools.planner.plan import (
     files_after,
     members_of,
 )
+from pmxcfs.tools.settling.remaining import VersionsOf
 from pmxcfs.tools.settling.settle import Draft, Proposal, settle
 
 Objection = Callable[[bytes], str | None]
@@ -47,49 +49,62 @@ def plan_merge(
     removals: Removals = Removals.LEAVE,
     objection: Objection = lambda _: None,
     ask: Ask = ask_nothing,
+    versions_of: VersionsOf = no_versions,
 ) -> tuple[Plan, list[Conflict]]:
     """Plan the merge of a kept tree into the cluster.
 
-    Each change that is left out is an ``IMPOSSIBLE`` decision. The second result has the file
-    versions of these conflicts, which the command saves for the operator.
+    Each change that is left out is an ``IMPOSSIBLE`` decision, and so is each unit that is damaged
+    afterwards. The second result has the file versions of the conflicts, which the command saves
+    for the operator.
     """
-    # What is harmful even with all removals is a conflict. Anything else can wait for them.
+    present, kept = files_of(trees)
     vetoes: dict[Veto, Decision] = {}
+    while True:
+        files, findings = _merge_in_mode(trees, removals, objection, vetoes, ask)
+        changes = _file_changes(files)
+        context = context_of(present, kept, changes, ask)
+        breaking, damaged = aftermath_of(present, changes, context, versions_of)
+        further = {_veto_of(unit, path): unit for unit, path in breaking.items()}
+        if further.keys() <= vetoes.keys():
+            break
+        for veto, unit in further.items():
+            vetoes[veto] = Kind.IMPOSSIBLE.of(unit, MergeNote.WOULD_BREAK)
+
+    conflicts = [conflict for each in files for conflict in each.conflicts]
+    decisions = [*effects_of(changes), *findings, *decisions_of(conflicts, vetoes)]
+    decisions += (Kind.KEPT.of(path, reason) for path, reason in skipped_files(trees))
+    broken = dict.fromkeys([*breaking, *damaged])
+    decisions += (Kind.IMPOSSIBLE.of(unit, Reason.DAMAGED_AFTERWARDS) for unit in broken)
+    withheld = withheld_by(conflicts)
+    directories = [FileChange(x, None, DIRECTORY) for x in directories_to_create(trees, removals)]
+    if trees.has_base:
+        changes += directories
+        changes += _emptied_directories(trees, files, changes, removals)
+    else:
+        for each in directories:
+            decisions.append(Kind.IMPOSSIBLE.of(each.path, MergeNote.DIRECTORY_WITHOUT_BASE))
+            withheld[each.path] = each
+    return Plan(changes, decisions, withheld=withheld), conflicts
+
+
+def _veto_of(unit: int | bytes | EntryName, path: bytes) -> Veto:
+    return Veto(path, unit.name if isinstance(unit, EntryName) else None)
+
+
+def _merge_in_mode(
+    trees: ThreeTrees,
+    removals: Removals,
+    objection: Objection,
+    vetoes: dict[Veto, Decision],
+    ask: Ask,
+) -> tuple[list[MergedFile], list[Decision]]:
+    """What is harmful even with all removals is a conflict. Anything else can wait for them."""
     files, findings = _merge_safely(trees, Removals.TOO, objection, vetoes, ask)
     if removals is not Removals.TOO and any(each.versions.kept is None for each in files):
         files, findings = _merge_safely(trees, Removals.LEAVE, objection, vetoes, ask)
     if removals is Removals.ONLY:
         files, findings = _merge_safely(trees, Removals.ONLY, objection, vetoes, ask)
-
-    changes = _file_changes(files)
-    decisions = [*effects_of(changes), *findings]
-    decisions += (Kind.KEPT.of(path, reason) for path, reason in skipped_files(trees))
-    conflicts = [conflict for each in files for conflict in each.conflicts]
-    decisions += map(decision_of, conflicts)
-    decisions += (x.as_kind(Kind.NOTE) for veto, x in vetoes.items() if not veto.needs_removals)
-    directories = directories_to_create(trees, removals)
-    if trees.has_base:
-        changes += (FileChange(path, None, DIRECTORY) for path in directories)
-        changes += _emptied_directories(trees, files, changes, removals)
-    else:
-        decisions += (Kind.IMPOSSIBLE.of(x, MergeNote.DIRECTORY_WITHOUT_BASE) for x in directories)
-    return Plan(changes, decisions), conflicts
-
-
-def decision_of(conflict: Conflict) -> Decision:
-    """Return the decision to leave a conflicting change out."""
-    versions = conflict.versions
-    subject: Subject = versions.path
-    if conflict.name:
-        subject = EntryName(versions.path, conflict.name)
-    elif conflict.reason is ConflictReason.NUMBER and versions.kept is not None:
-        subject = versions.kept.key
-    if conflict.objection is not None:
-        return Kind.IMPOSSIBLE.of(subject, conflict.reason, [conflict.objection])
-    if conflict.thing is not None:
-        kind, name = conflict.thing
-        return Kind.IMPOSSIBLE.of(subject, conflict.reason, [f"{kind} {printable(name)}"])
-    return Kind.IMPOSSIBLE.of(subject, conflict.reason)
+    return files, findings
 
 
 def _merge_safely(

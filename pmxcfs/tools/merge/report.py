@@ -1,28 +1,22 @@
 """Prints the plan and the result of ``pmxcfs-ctl merge``."""
 
-from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Sequence
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from pmxcfs.core.storage.kept.merge_bases import KeptTreeMetadata, has_older_base
 from pmxcfs.core.terminal.output import format_period, join_words, out, plural, printable
 from pmxcfs.core.three_way.results import Conflict, MergeNote
 from pmxcfs.core.three_way.text import changed_lines
+from pmxcfs.core.tree.paths import MERGED_TREES
 from pmxcfs.tools.diff import difference
+from pmxcfs.tools.executor.dialogue import Dialogue
 from pmxcfs.tools.merge.conflict_commands import quote_path
-from pmxcfs.tools.merge.planning import decision_of
-from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind
-from pmxcfs.tools.planner.plan import DIRECTORY, Plan
+from pmxcfs.tools.merge.conflict_rows import about_guests, unit_of
+from pmxcfs.tools.planner.decisions import Decision, Kind, Subject
+from pmxcfs.tools.planner.plan import Plan, unit_at
 from pmxcfs.tools.system.proxmox import GuestActivity
-from pmxcfs.tools.wording import table
 from pmxcfs.tools.wording import text as wording
-
-SHOWN_MAX = 6
-"""The maximum number of diff lines printed per conflict."""
-
-SEPARATE_MAX = 3
-"""If more conflicts than this have the same reason, it is printed only once."""
 
 
 @dataclass(slots=True)
@@ -31,7 +25,7 @@ class Totals:
 
     Attributes:
         merged: the number of changes that were applied, or would be in a dry run.
-        left: the number of conflicts and other changes that were not applied.
+        left: the number of changes that were not applied, and of units that are damaged.
         directories: the shell-quoted directories in which conflicting files were saved.
         has_finished_any: whether the merge of at least one kept tree was finished.
     """
@@ -73,9 +67,7 @@ def show_tree(path: Path, metadata: KeptTreeMetadata | None) -> None:
 def show_origin(
     plan: Plan, path: Path, metadata: KeptTreeMetadata | None, *, has_base: bool
 ) -> None:
-    """Print the effects of a merge, and which kept tree its changes come from."""
-    for line in table.lines_below([*plan.of_kind(Kind.EFFECT), *plan.of_kind(Kind.UNCHECKED)]):
-        out.print(line)
+    """Print which kept tree the changes of a merge come from."""
     if not (plan.changes or plan.failures):
         which = "all relevant changes" if plan.of_kind(Kind.KEPT) else "all changes"
         out.print(f"The cluster already has {which} that this node made{_period_text(metadata)}.")
@@ -94,34 +86,26 @@ def show_origin(
         )
 
 
-def show_plan(plan: Plan, conflicts: Sequence[Conflict]) -> None:
-    """Print the table of the changes, and then everything that is not merged."""
-    changes = (each for each in plan.changes if each.before is not DIRECTORY)
-    if rows := table.rows_of(changes, lambda *_: ("this node",)):
-        out.print("\n".join(["", *table.table_lines(rows)]))
-    directories = (x for x in plan.failures if x.reason is MergeNote.DIRECTORY_WITHOUT_BASE)
-    _show_list("Only on this node:", (f"{wording.name_of(x.subject)}/" for x in directories))
-    removals = _conflict_lines([each for each in conflicts if each.is_removal], 0)
-    _show_list("These files stay in the cluster, unless you add --removals:", removals)
-    others = _conflict_lines([each for each in conflicts if not each.is_removal], SHOWN_MAX)
-    _show_list("Conflicts (the cluster's version is kept until you resolve them):", others)
-    _show_list("If these conflicts were merged:", _avoided_harm(plan))
-    _show_list("Skipped:", (line for _, line in wording.lines_of(plan.of_kind(Kind.KEPT))))
-
-
-def warn_of_guests(plan: Plan, activity: GuestActivity) -> None:
-    """Name the guests that a merge moves or removes, although they are not known to be stopped."""
-    paths = [each.source or each.path for each in plan.changes if each.source or each.after is None]
-    warnings = (activity.objection(path) or activity.doubt(path) for path in paths)
-    _show_list("Make sure that these guests are stopped:", filter(None, warnings))
+def show_plan(plan: Plan, activity: GuestActivity, *, is_recorded: bool) -> None:
+    """Print the table and its reasons. ``is_recorded`` says that ``MERGED_TREES`` changes too."""
+    decisions = [*plan.decisions, *_guests_that_may_run(plan, activity)]
+    if is_recorded:
+        decisions.append(Kind.NOTE.of(MERGED_TREES, MergeNote.IS_RECORDED))
+    if plan.changes or decisions:
+        out.print()
+        Dialogue().show(replace(plan, decisions=decisions), "this node")
 
 
 def conflict_summary(plan: Plan, conflicts: Sequence[Conflict]) -> str:
-    """Return text that lists each merge conflict, its reason, and what this node had changed.
+    """Return the reasons for all conflicts, and what this node had changed in each of them.
 
     The caller saves it as ``left.txt``, in the directory with the conflicting files.
     """
-    lines = (*_conflict_lines(conflicts, None), *_avoided_harm(plan))
+    lines = wording.text_of([*plan.failures, *plan.of_kind(Kind.NOTE)])
+    lines += ["", "What this node had changed:"]
+    for conflict in conflicts:
+        lines.append(wording.name_of(unit_of(conflict)))
+        lines += (f"    {printable(line.expandtabs(1))}" for line in _diff(conflict))
     return "".join(f"{line}\n" for line in lines)
 
 
@@ -130,51 +114,26 @@ def show_command(purpose: str, command: str) -> None:
     out.print(f"\n{purpose}\n    {command}")
 
 
-def _show_list(title: str, lines: Iterable[str]) -> None:
-    if text := "\n  ".join(lines):
-        out.print(f"\n{title}\n  {text}")
-
-
-def _avoided_harm(plan: Plan) -> list[str]:
-    return [line for _, line in wording.lines_of(plan.of_kind(Kind.NOTE))]
-
-
-def _conflict_lines(conflicts: Sequence[Conflict], shown_max: int | None) -> Iterator[str]:
-    """Yield the report's lines for each conflict: its reason, then a diff of this node's changes.
-
-    Each diff is cut off after ``shown_max`` lines. With a limit, many conflicts that have the same
-    reason are only listed; ``left.txt`` has their diffs.
-    """
-    groups = defaultdict(list)
-    for conflict in conflicts:
-        decision = decision_of(conflict)
-        groups[decision.reason, decision.details].append((decision, conflict))
-    for group in groups.values():
-        reason = wording.sentence_of(group[0][0])
-        if shown_max is not None and len(group) > SEPARATE_MAX:
-            yield f"{reason}, for each of these:"
-            yield from (f"    {_name(decision)}" for decision, _ in group)
-            continue
-        for decision, conflict in group:
-            yield f"{_name(decision)}: {reason}"
-            lines = _diff(conflict) if shown_max != 0 else []
-            yield from (f"    {printable(line.expandtabs(1))}" for line in lines[:shown_max])
-            if shown_max is not None and len(lines) > shown_max:
-                yield f"    ... and {plural(len(lines) - shown_max, 'more line')}"
-
-
-def _name(decision: Decision) -> str:
-    subject = decision.subject
-    if isinstance(subject, EntryName):
-        return f"{printable(subject.path)}, {printable(subject.name)}"
-    return wording.name_of(subject)
+def _guests_that_may_run(plan: Plan, activity: GuestActivity) -> list[Decision]:
+    """Name the guests that a merge moves or removes, although they are not known to be stopped."""
+    in_use: dict[Subject, str] = {}
+    unknown: dict[Subject, str] = {}
+    for path in (x.source or x.path for x in plan.changes if x.source or x.after is None):
+        if objection := activity.objection(path):
+            in_use[unit_at(path)] = objection
+        elif doubt := activity.doubt(path):
+            unknown[unit_at(path)] = doubt
+    return [
+        *about_guests(Kind.WARNING, MergeNote.MAY_RUN, in_use),
+        *about_guests(Kind.UNCHECKED, MergeNote.MAY_RUN, unknown),
+    ]
 
 
 def _diff(conflict: Conflict) -> list[bytes]:
     base, kept = conflict.versions.base, conflict.versions.kept
     moves = [b"moved to " + kept.path] if base and kept and base.path != kept.path else []
     if kept is None:
-        return moves
+        return [b"removed"]
     source = base.path if base else None
     return moves + difference(kept.path, *conflict.texts, changed_lines, source=source)
 

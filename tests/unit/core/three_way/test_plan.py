@@ -180,7 +180,10 @@ ALIASES = "[ALIASES]\n\nfoo 10.0.0.2\nbar 10.0.0.3\n\n[group web]\n\nIN DROP\n\n
 def test_changes_that_proxmox_would_not_accept_together_are_not_merged(one, other, step):
     before = [
         *(write(VM, guest()), write(FW, ALIASES + RULES), write("ha/resources.cfg", "vm: 100\n")),
-        *(write("mapping/pci.cfg", "gpu\n\tmap a\n"), write("domains.cfg", "ldap: corp\n\ta b\n")),
+        *(
+            write("mapping/pci.cfg", "gpu\n\tmap node=one\n"),
+            write("domains.cfg", "ldap: corp\n\ta b\n"),
+        ),
         write(MODELS, "cpu-model: m1\n\tflags +aes\n"),
     ]
     plan = merged(*[[one], [other]][::step], before, Removals.TOO)

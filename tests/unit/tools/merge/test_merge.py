@@ -17,11 +17,14 @@ from pmxcfs.core.storage.effects import KeepTree, Loss, StoreCommonTree
 from pmxcfs.core.storage.kept.merge_bases import CommonTreeFiles, read_metadata
 from pmxcfs.core.storage.kept.trees import KeptTrees
 from pmxcfs.core.tree.comparison import Fork
+from pmxcfs.tools.check import Context
+from pmxcfs.tools.check.inventory import Inventory
 from pmxcfs.tools.ctl import app
 from pmxcfs.tools.merge import command_line as command
+from pmxcfs.tools.merge import merger, suggestions
 from pmxcfs.tools.offline.import_extract import extract
 from tests.support.modes import open_to_others, umask
-from tests.support.scenes.merge import base, copied, move, remove, write
+from tests.support.scenes.merge import base, copied, edited, move, remove, write
 
 OTHER = frozenset({NodeId(2)})
 ERA = b"12345678"
@@ -41,8 +44,8 @@ class Scene:
         (kept,) = KeptTrees(self.state / "config.db").kept()
         return kept
 
-    def split(self, there, here, *, has_base=True, paths=()):
-        common = base()
+    def split(self, there, here, *, has_base=True, paths=(), before=()):
+        common = edited(base(), *before)
         lost, cluster = copied(common), copied(common)
         for side, edits in ((lost, there), (cluster, here)):
             for edit in edits:
@@ -93,7 +96,7 @@ def test_local_corosync_conf_change_is_reported_and_not_merged(scene):
     scene.split([write("corosync.conf", "totem { }\n")], [write(GUEST, "name: x\n")])
     status, output = scene.merge("--yes")
     assert status == 1
-    assert "corosync.conf: it is never merged" in output
+    assert "never merged: corosync.conf" in output
     assert "has all changes" not in output
 
 
@@ -142,8 +145,11 @@ def test_a_conflict_is_saved_and_shown_with_this_nodes_changes(scene):
     status, output = scene.merge("--yes")
     (saved,) = scene.state.glob("config.db.merge-*")
     assert status == 1
-    for text in (output, (saved / "left.txt").read_text()):
-        assert f"{path}: both sides have changed it +memory: 8 priv/key" in " ".join(text.split())
+    summary = (saved / "left.txt").read_text()
+    assert re.search(r"guest 101 +cores 2 -> \(none\), memory \(none\) -> 8 .* stay \[1\]", output)
+    assert "guest 101\n    +memory: 8\npriv/key" in summary
+    for text in (output, summary):
+        assert "both sides have changed guest 101 and priv/key" in text
         assert "hunter2" not in text
     assert output.endswith(f"\n1 change merged, 2 left for you: see {saved}\n")
     texts = [(saved / side / path).read_text() for side in ("before", "this-node", "cluster")]
@@ -155,7 +161,7 @@ def test_a_vmid_used_by_both_sides_comes_with_a_command_that_works(scene):
     scene.split([write(GUEST, "name: x\n")], [write("nodes/two/lxc/105.conf", "arch: y\n")])
     (scene.mount / "priv/merged-trees").write_text("of-a-third-side 102\n")
     _, output = scene.merge("--yes")
-    assert "guest 105: each side has given this VMID to a new guest" in output
+    assert "each side has given this VMID to a new guest of its own: 105" in output
     (copy,) = (line for line in output.splitlines() if line.startswith("    cp "))
     assert os.system(copy) == 0
     assert scene.text("nodes/one/qemu-server/103.conf") == "name: x\n"
@@ -173,7 +179,7 @@ def test_declined_removals_can_still_be_requested(scene):
     scene.split([remove("storage.cfg")], [])
     status, output = scene.merge(answer="n\n")
     assert status == 1
-    assert "storage.cfg: removed on this node" in output
+    assert "unless you add --removals: storage.cfg" in output
     assert scene.merge("--removals", answer="y\n")[0] == 0
     assert not (scene.mount / "storage.cfg").exists()
 
@@ -249,8 +255,7 @@ def test_without_a_base_both_sides_are_listed_and_nothing_is_merged(scene):
     scene.split(there, [write("theirs", "2")], has_base=False)
     status, output = scene.merge("--yes")
     assert status == 1
-    for path in ("new", "storage.cfg", "theirs"):
-        assert f"  {path}: it is not known which side has changed it" in output
+    assert "it is not known which side has changed new, storage.cfg and theirs" in output
     assert not (scene.mount / "new").exists()
     assert scene.merge(answer="y\n")[0] == 0
     assert scene.merge() == (0, NOTHING)
@@ -408,7 +413,7 @@ def test_many_conflicts_with_one_reason_state_it_once(scene):
     scene.split(*([write(path, f"name: {name}\n") for path in paths] for name in "ab"))
     output = scene.merge("--dry-run")[1]
     assert output.count("each side has given this VMID") == 1
-    assert "guest 229" in output
+    assert "guests 200-229" in output
 
 
 @pytest.mark.parametrize(
@@ -429,3 +434,136 @@ def test_no_copy_is_suggested_that_would_give_two_guests_one_volume(scene):
     said = scene.merge("--yes")[1]
     assert "cp -i" not in said
     assert "would share local:105/vm-105-disk-0.raw with guest 105" in said
+
+
+def test_conflicts_are_rows_of_the_table_with_the_names_that_restore_accepts(scene):
+    def side(word):
+        storages = f"dir: local\n\tpath /{word}\n\ndir: {word}\n\tpath /new/{word}\n\n"
+        return [write("storage.cfg", storages), write("datacenter.cfg", f"keyboard: {word}\n")]
+
+    scene.split([*side("fr"), remove(MOVED[0])], side("it"))
+    rows = " ".join(scene.merge("--dry-run")[1].split())
+    assert "storage.cfg:fr type dir, path /new/fr this node create" in rows
+    assert "storage.cfg:local path /it -> /fr this node stay [1]" in rows
+    assert "datacenter.cfg keyboard it -> fr this node stay [1]" in rows
+    assert "guest 101 on one, meta ctime=1, name b this node stay [2]" in rows
+    assert "[1] both sides have changed datacenter.cfg (keyboard); local in storage.cfg" in rows
+
+
+def test_nothing_is_written_that_the_plan_did_not_show(scene):
+    def contents():
+        return {x: x.is_file() and x.read_bytes() for x in scene.mount.rglob("*")}
+
+    before = [write("empty/file", ""), remove("empty/file"), write("priv/lock/held", "")]
+    scene.split([remove("empty"), write("notes", "1")], [], before=before)
+    old = contents()
+    status, output = scene.merge("--removals", answer="y\n")
+    changed = {str(x.relative_to(scene.mount)) for x, _ in old.items() ^ contents().items()}
+    plan = output.partition("Merge 2 changes into the cluster?")[0]
+    assert (status, changed) == (0, {"empty", "notes", "priv/merged-trees"})
+    assert [path for path in changed if path not in plan.split("\n", 1)[1]] == []
+
+
+def test_a_plan_with_500_guests_fits_a_few_screens(scene):
+    def guests(vmids, text):
+        path = "nodes/one/qemu-server/{}.conf"
+        return [write(path.format(x), f"{text}smbios1: uuid={x}\n") for x in vmids]
+
+    moves = [
+        move(f"nodes/one/qemu-server/{x}.conf", f"nodes/two/qemu-server/{x}.conf")
+        for x in range(600, 700)
+    ]
+    there = [*guests(range(200, 600), "memory: 2\n"), *moves]
+    before = guests(range(200, 700), "memory: 1\n")
+    scene.split(there, guests(range(500, 600), "memory: 3\n"), before=before)
+    output = scene.merge("--yes")[1]
+    lines = output.splitlines()
+    assert len(lines) < 50
+    assert max(len(x) for x in lines if "this node  " in x) <= 100
+    assert re.search(r"guests 200-499 +memory 1 -> 2 +this node +change", output)
+    assert re.search(r"guests 500-599 +memory 3 -> 2 +this node +stay \[1\]", output)
+    assert "each of the guests 600-699 may be running" in output
+    (summary,) = scene.state.glob("config.db.merge-*/left.txt")
+    assert summary.read_text().count("cp -iT") == 100
+
+
+@pytest.fixture
+def proxmox(monkeypatch):
+    """A host with Proxmox VE, on which no storage answers."""
+    context = Context(Inventory(lambda *_: None))
+    monkeypatch.setattr(merger, "CheckFacts", lambda _nodes: lambda *_: context)
+
+
+CONTAINER = "nodes/one/lxc/200.conf"
+ROOT_DISK = "rootfs: local:200/vm-200-disk-0.raw\n"
+
+
+@pytest.mark.parametrize("text", ["", "memory: 1\n"])
+@pytest.mark.parametrize("here", [[], [write(CONTAINER, f"cores: 2\n{ROOT_DISK}")]])
+def test_a_guest_that_works_is_not_replaced_by_a_damaged_one(scene, text, here):
+    scene.split([write(CONTAINER, text)], here, before=[write(CONTAINER, ROOT_DISK)])
+    status, output = scene.merge("--yes")
+    assert (status, ROOT_DISK in scene.text(CONTAINER)) == (1, True)
+    assert "cp -i" not in output
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+def test_a_merge_fails_if_what_it_has_merged_is_damaged(scene, proxmox, is_new):
+    before = [] if is_new else [write(CONTAINER, "memory: 1\n")]
+    scene.split([write(CONTAINER, "memory: 2\n")], [], before=before)
+    status, output = scene.merge("--yes")
+    assert (status, scene.text(CONTAINER)) == (1, "memory: 2\n")
+    assert "these do not work afterwards: guest 200" in output
+    assert output.endswith("\n1 change merged, 1 left for you.\n")
+
+
+def test_damage_in_a_unit_that_is_not_merged_is_no_failure(scene, proxmox):
+    scene.split([write("notes", "1")], [], before=[write(CONTAINER, "memory: 1\n")])
+    assert scene.merge("--yes")[0] == 0
+
+
+def test_no_removal_is_suggested_for_a_guest_in_use(scene):
+    scene.split([remove(MOVED[0])], [write(MOVED[0], "meta: ctime=1\nname: c\n")])
+    (scene.mount / ".rrd").write_text("pve2.3-vm/101:55:b:running:0:1700000000:1\n")
+    output = scene.merge("--yes")[1]
+    assert "rm -i" not in output
+    assert "Look for its process on each node" in output
+
+
+def test_no_copy_is_suggested_that_is_only_safe_after_another_one(scene):
+    paths = [f"nodes/one/qemu-server/{vmid}.conf" for vmid in (200, 201)]
+    twin = "smbios1: uuid=1\n"
+    there = [remove(paths[0]), write(paths[1], twin)]
+    here = [write(paths[0], f"name: a\n{twin}"), remove(paths[1])]
+    scene.split(there, here, before=[write(paths[0], twin), write(paths[1], "name: b\n")])
+    output = scene.merge("--yes")[1]
+    assert "cp -i" not in output
+    assert "guest 201 would have the same UUID 1 as guest 200" in output
+
+
+def test_a_copy_that_was_not_checked_is_not_suggested(scene, monkeypatch):
+    monkeypatch.setattr(suggestions, "CHECKED_FILES_MAX", 0)
+    monkeypatch.setattr(suggestions, "COMMANDS_MAX", 1)
+    scene.split(*([write(path, text) for path in "ab"] for text in "12"))
+    output = scene.merge("--yes")[1]
+    assert output.count("cp -i") == 1
+    assert "# b: there are too many conflicts" in output
+
+
+@pytest.mark.parametrize("paths", [("new", "new/file"), ("new/file", "new")])
+def test_no_copy_is_suggested_to_a_path_that_is_taken(scene, paths):
+    scene.split(*([write(path, "1")] for path in paths))
+    output = scene.merge("--yes")[1]
+    assert "cp -i" not in output
+    assert f"this-node/{paths[0]}\n" in output
+
+
+def test_a_renumbered_guest_gets_its_firewall(scene):
+    rules = "[OPTIONS]\nenable: 1\n"
+    there = [write(GUEST, "name: ours\n"), write("firewall/105.fw", rules)]
+    scene.split(there, [write("nodes/two/lxc/105.conf", ROOT_DISK)])
+    output = scene.merge("--yes")[1]
+    for line in re.findall(r"(?m)^    (.*cp -i .*)", output):
+        subprocess.run(line, shell=True, check=True)
+    assert scene.text("nodes/one/qemu-server/102.conf") == "name: ours\n"
+    assert scene.text("firewall/102.fw") == rules
