@@ -155,7 +155,7 @@ def _units_of(path, text):
     if path == "priv/tfa.cfg" and text:
         return {
             user: json.dumps(factors, sort_keys=True)
-            for user, factors in json.loads(text)["users"].items()
+            for user, factors in json.loads(text).get("users", {}).items()
         }
     return {"": text}
 
