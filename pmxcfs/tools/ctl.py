@@ -1,10 +1,11 @@
 """The command line of ``pmxcfs-ctl``: its subcommands, help and exit statuses."""
 
+import gc
 import json
 import sys
 from dataclasses import asdict
 from enum import Enum
-from typing import Annotated, NoReturn
+from typing import Annotated, Final, NoReturn
 
 import typer
 
@@ -377,8 +378,13 @@ def _report_unreachable(advice: Advice) -> None:
     rendering.show_advice(advice, rendering.BAD)
 
 
+_OBJECTS_BETWEEN_COLLECTIONS: Final = 500_000
+"""A plan for many guests keeps most of its objects, so frequent collections only slow it down."""
+
+
 def main() -> None:
     """Run the command line and exit with its status."""
+    gc.set_threshold(_OBJECTS_BETWEEN_COLLECTIONS)
     try:
         app()
     except SystemExit as end:

@@ -145,7 +145,9 @@ def add_second_factor(history, user=None):
     user = user or _user(history)
     factors = json.loads(history.tree.get("priv/tfa.cfg", '{"users":{}}'))
     entry = f"otpauth://totp/{user}?secret=ORACLE{len(history.steps)}"
-    factors["users"][user] = {"totp": [{"id": "phone", "created": 1, "entry": entry}]}
+    factors.setdefault("users", {})[user] = {
+        "totp": [{"id": "phone", "created": 1, "entry": entry}]
+    }
     text = json.dumps(factors, separators=(",", ":"), sort_keys=True)
     history.edit(f"add a second factor for {user}", {"priv/tfa.cfg": text}, "pvedaemon worker")
     history.call("User", "update_user", {"userid": user, "keys": "x"})

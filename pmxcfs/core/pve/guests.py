@@ -15,6 +15,7 @@ from pmxcfs.core.pve.guest_config import (
     text_of,
     volume_name,
 )
+from pmxcfs.core.tree.guests import parse_guest_path
 
 _MAC: Final = re.compile(r"=((?:\w\w:){5}\w\w)")
 _HOST_PATH: Final = re.compile(r"(?:^|[\s,]|[a-z]=)/(?!dev/u?random)[a-z]")
@@ -198,6 +199,10 @@ def _uses_host(line: Line) -> bool:
     if line.key in ("description", "env", "entrypoint") or line.key.startswith("lxc.environment"):
         return False
     return line.key in ("args", "ivshmem", "hostusb") or bool(_HOST_PATH.search(line.value))
+
+
+guest_at: Final = lru_cache(maxsize=2**16)(parse_guest_path)
+"""Parses each path once. A plan goes through all paths of a tree dozens of times."""
 
 
 @lru_cache(maxsize=2**16)

@@ -10,10 +10,9 @@ from pmxcfs.core.pve import references
 from pmxcfs.core.pve.entries import entries_of, guests_of
 from pmxcfs.core.pve.files import HA_RESOURCES, SDN_FABRICS, STORAGES, TABLE, Syntax, kind_of
 from pmxcfs.core.pve.guest_config import DISK
-from pmxcfs.core.pve.guests import guest_of
+from pmxcfs.core.pve.guests import guest_at, guest_of
 from pmxcfs.core.pve.sections import Section, sections_of, seen_by_proxmox
 from pmxcfs.core.pve.users import Record, record_of
-from pmxcfs.core.tree.guests import parse_guest_path
 
 USERS: Final = b"user.cfg"
 
@@ -82,7 +81,7 @@ class Configuration:
     @cached_property
     def places(self) -> dict[int, bytes]:
         """The path of each guest."""
-        return {guest.vmid: path for path in self.files if (guest := parse_guest_path(path))}
+        return {guest.vmid: path for path in self.files if (guest := guest_at(path))}
 
     def guest(self, vmid: int) -> bytes:
         """Return the text of a guest's file; nothing if there is none."""

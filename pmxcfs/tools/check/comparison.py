@@ -7,9 +7,8 @@ from enum import Enum, unique
 from typing import Final
 
 from pmxcfs.core.pve.answers import Verdicts
-from pmxcfs.core.pve.guests import Asset, is_same_guest
+from pmxcfs.core.pve.guests import Asset, guest_at, is_same_guest
 from pmxcfs.core.pve.needs import Configuration
-from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.check.inventory import Inventory
 from pmxcfs.tools.planner.decisions import Decision, Kind, Subject
 from pmxcfs.tools.planner.plan import Files
@@ -198,10 +197,10 @@ class Comparison:
         self.origin = Configuration(context.origin, context.members)
         paths = present.keys() | after.keys()
         self.paths = {path for path in paths if present.get(path) != after.get(path)}
-        self.guests = sorted({x.vmid for path in self.paths if (x := parse_guest_path(path))})
+        self.guests = sorted({x.vmid for path in self.paths if (x := guest_at(path))})
         revisions = {}
         for last_path, text in context.last.items():
-            guest = parse_guest_path(last_path)
+            guest = guest_at(last_path)
             path = self.after.places.get(guest.vmid, b"") if guest else last_path
             now = self.present.guest(guest.vmid) if guest else present.get(path, b"")
             if after.get(path, b"").strip() and not now.strip():

@@ -11,7 +11,7 @@ from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from enum import Enum, unique
-from functools import cached_property
+from functools import cache, cached_property
 from typing import Final, NamedTuple
 
 from pmxcfs.core.pve import references, storages
@@ -161,6 +161,7 @@ class PresentTree:
         self._evidence = evidence
         self._context = evidence.context
         self._tree = Configuration(files, evidence.context.members)
+        self._is_met = cache(lambda need: self._tree.provides(need) or self._starts_without(need))
 
     def damage(self) -> list[Damage]:
         """Return all damage, causes before their effects."""
@@ -323,11 +324,13 @@ class PresentTree:
 
     def _of_units(self, unchecked: Files) -> Iterator[Damage]:
         findings: defaultdict[object, list[Decision]] = defaultdict(list)
-        for each in check_result(unchecked, self.files, replace(self._context, read=None)):
+        guests = {vmid: path for vmid, path in self._guests.items() if path not in unchecked}
+        sound = {path: self.files[path] for vmid, path in guests.items() if self._is_sound(vmid)}
+        context = replace(self._context, read=None)
+        for each in check_result({**unchecked, **sound}, self.files, context):
             findings[each.subject].append(each)
-        for vmid, path in sorted(self._guests.items()):
-            if path not in unchecked:
-                yield from self._of_guest(vmid, findings[vmid])
+        for vmid in sorted(guests):
+            yield from self._of_guest(vmid, findings[vmid])
         for subject, own in findings.items():
             if isinstance(subject, EntryName):
                 yield from self._of_entry(subject, own)
@@ -336,6 +339,17 @@ class PresentTree:
             lack = [f"{printable(name)} is not defined"]
             causes = tuple(dict.fromkeys((CLUSTER_FIREWALL, path)))
             yield Damage.of(path, Harm.REFERENCE_BROKEN, lack, causes, is_certain=False)
+
+    def _is_sound(self, vmid: int) -> bool:
+        """Whether a guest has what it needs, and no stray volume. It then skips the check."""
+        path = self._tree.places[vmid]
+        if not all(map(self._is_met, needs_of_guest(path, self.files[path]))):
+            return False
+        inventory = self._context.inventory
+        if not inventory.has_proxmox:
+            return True
+        is_missing = (inventory.has(node_of(path), x) is False for x in self._attached(vmid))
+        return not any(is_missing) and not self._unused_volumes(vmid)
 
     def _of_users(self) -> Iterator[Damage]:
         """Once Proxmox VE has written user.cfg, it never removes that file, nor root from it."""
@@ -351,7 +365,7 @@ class PresentTree:
         text = self.files[path]
         if any(each.reason in _UNMET for each in findings):
             for need in sorted(needs_of_guest(path, text)):
-                if not self._tree.provides(need) and not self._starts_without(need):
+                if not self._is_met(need):
                     causes = (self._definition_of(need), vmid)
                     yield Damage.of(vmid, Harm.CANNOT_START, [self._lack_of(need)], causes)
         if lock := lock_of(text):  # a task's intermediate state need not be complete
@@ -359,7 +373,7 @@ class PresentTree:
                 yield Damage.of(vmid, Harm.STALE_LOCK, [printable(lock.encode())])
             return
         deleted = _details(findings, Finding.ASSET_DELETED)
-        if missing := [each for each in self._attached(vmid) if each in deleted]:
+        if deleted and (missing := [each for each in self._attached(vmid) if each in deleted]):
             places = (EntryName(STORAGES, x) for x in dict.fromkeys(map(storage_of, missing)))
             yield Damage.of(vmid, Harm.VOLUME_MISSING, missing, (vmid, *places))
         yield from self._if_overwritten(vmid, findings)
@@ -394,7 +408,7 @@ class PresentTree:
                 yield Damage.of(vmid, Harm.FRAGMENT, ["smbios1", *unused], is_certain=False)
             elif boot_disks and boot_disks[0] not in guest.lines:
                 yield Damage.of(vmid, Harm.FRAGMENT, [boot_disks[0], *unused], is_certain=False)
-        elif not (is_container or guest.identity.uuid or guest.disks):
+        elif not (is_container or guest.disks or guest.identity.uuid):
             yield Damage.of(vmid, Harm.FRAGMENT, ["smbios1", "all disks"], is_certain=False)
 
     def _unused_volumes(self, vmid: int) -> list[str]:

@@ -7,11 +7,10 @@ from pmxcfs.core.pve import users
 from pmxcfs.core.pve.answers import Complaint, Dropped, Verdicts
 from pmxcfs.core.pve.files import Role, Syntax, kind_of
 from pmxcfs.core.pve.guest_config import DISK
-from pmxcfs.core.pve.guests import guest_of
+from pmxcfs.core.pve.guests import guest_at, guest_of
 from pmxcfs.core.pve.needs import Configuration
 from pmxcfs.core.pve.printed_config import has_mask
 from pmxcfs.core.pve.sections import sections_of
-from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.check.comparison import Comparison, Finding
 from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind, Subject
 from pmxcfs.tools.planner.plan import Files
@@ -111,7 +110,7 @@ def _text_of(complaint: Complaint) -> str:
 
 
 def _text_in(tree: Configuration, path: bytes) -> bytes:
-    guest = parse_guest_path(path)
+    guest = guest_at(path)
     return tree.guest(guest.vmid) if guest else tree.files.get(path, b"")
 
 
@@ -133,7 +132,7 @@ def _names_by_line(path: bytes, text: bytes) -> list[list[bytes]]:
 
 def _subjects(trees: Comparison, path: bytes, names: list[bytes]) -> list[Subject]:
     """A complaint about an unchanged entry, such as an HA rule, is caused by the changed ones."""
-    if guest := parse_guest_path(path):
+    if guest := guest_at(path):
         return [guest.vmid]
     old, new = trees.present.entries(path), trees.after.entries(path)
 

@@ -4,18 +4,18 @@ from collections.abc import Iterable, Iterator
 
 from pmxcfs.core.pve.files import Role, Syntax, kind_of
 from pmxcfs.core.pve.guest_keys import changed_keys, changed_sections
+from pmxcfs.core.pve.guests import guest_at
 from pmxcfs.core.pve.kept_on_rollback import secrets_in
 from pmxcfs.core.pve.sections import by_name, changed_settings
 from pmxcfs.core.pve.users import extended_logins, grants_in, logins_in, pools_in
 from pmxcfs.core.terminal.output import printable
-from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind, Reason
 from pmxcfs.tools.planner.plan import FileChange
 
 
 def effects_of(changes: Iterable[FileChange]) -> list[Decision]:
     """Return the effects of changes, those on guests first."""
-    ordered = sorted(changes, key=lambda each: parse_guest_path(each.path) is None)
+    ordered = sorted(changes, key=lambda each: guest_at(each.path) is None)
     return [effect for change in ordered for effect in _effects(change)]
 
 
@@ -23,7 +23,7 @@ def _effects(change: FileChange) -> Iterator[Decision]:
     path = change.path
     kind = kind_of(path)
     before, after = change.texts
-    if guest := parse_guest_path(path):
+    if guest := guest_at(path):
         yield from _effects_on_guest(guest.vmid, guest.node, change)
     elif change.source:
         return
@@ -42,7 +42,7 @@ def _effects_on_guest(vmid: int, node: str, change: FileChange) -> Iterator[Deci
     if change.after is None:
         yield Kind.EFFECT.of(vmid, Reason.GUEST_DISAPPEARS, node=node)
         return
-    if origin := parse_guest_path(change.source or b""):
+    if origin := guest_at(change.source or b""):
         yield Kind.EFFECT.of(vmid, Reason.GUEST_MOVES, old=origin.node, new=node)
     elif not before.strip():
         yield Kind.EFFECT.of(vmid, Reason.GUEST_RETURNS, node=node)

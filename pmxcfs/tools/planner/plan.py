@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 from pmxcfs.core.corosync_conf.parser import settings_of
 from pmxcfs.core.pve.entries import entries_of, has_entries, meaning_of, outside_entries
 from pmxcfs.core.pve.files import Role, Syntax, kind_of
-from pmxcfs.core.tree.guests import parse_guest_path
+from pmxcfs.core.pve.guests import guest_at
 from pmxcfs.core.tree.paths import CLUSTER_ID, COROSYNC_CONF, MERGED_TREES, is_temporary_file
 from pmxcfs.core.tree.tree import Tree
 from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind, Subject
@@ -164,7 +164,7 @@ def files_after(files: Files, changes: Iterable[FileChange]) -> Files:
 
 def unit_at(path: bytes) -> int | bytes:
     """Return the unit that a whole file is: a guest's VMID, or else the path."""
-    guest = parse_guest_path(path)
+    guest = guest_at(path)
     return guest.vmid if guest else path
 
 
@@ -193,7 +193,7 @@ def units_changed_by(change: FileChange) -> dict[int | bytes | EntryName, FileCh
 
 def places_of(files: Files) -> dict[int, bytes]:
     """Return the path of each guest."""
-    return {guest.vmid: path for path in sorted(files) if (guest := parse_guest_path(path))}
+    return {guest.vmid: path for path in sorted(files) if (guest := guest_at(path))}
 
 
 def members_of(files: Files) -> set[str]:

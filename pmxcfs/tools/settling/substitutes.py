@@ -11,7 +11,7 @@ from typing import Final
 
 from pmxcfs.core.pve.entries import entries_of, has_entries, unreadable_in
 from pmxcfs.core.pve.files import pair_of
-from pmxcfs.core.pve.guests import Asset, AssetKind, guest_of
+from pmxcfs.core.pve.guests import Asset, AssetKind, guest_of, is_same_guest
 from pmxcfs.core.pve.needs import USERS
 from pmxcfs.core.pve.sections import is_significant
 from pmxcfs.core.tree.guests import parse_guest_path
@@ -111,7 +111,8 @@ def _is_remnant_of_guest(text: bytes, earlier: bytes, is_orphaned: IsOrphaned) -
         is_unknown = is_disk and not asset.name.startswith("/") and is_orphaned(asset.name) is None
         return is_unknown or asset.kind is AssetKind.SNAPSHOT
 
-    return earlier.startswith(text) and any(map(may_remain, old.assets - new.assets))
+    is_cut_or_replaced = earlier.startswith(text) or is_same_guest(earlier, text) is False
+    return is_cut_or_replaced and any(map(may_remain, old.assets - new.assets))
 
 
 def _is_remnant_of_entries(path: bytes, text: bytes, earlier: bytes) -> bool:

@@ -17,8 +17,7 @@ from itertools import takewhile
 from typing import Final, NamedTuple, NewType
 
 from pmxcfs.core.history.db_reader import UNKNOWN_DIGEST, Revision
-from pmxcfs.core.pve.guests import lock_of
-from pmxcfs.core.tree.guests import parse_guest_path
+from pmxcfs.core.pve.guests import guest_at, lock_of
 from pmxcfs.core.tree.paths import is_swap_file
 
 
@@ -185,7 +184,7 @@ class Timeline:
 
         The result is empty if ``path`` is not a guest configuration.
         """
-        guest = parse_guest_path(path)
+        guest = guest_at(path)
         return [each for each in self._paths_by_vmid[guest.vmid] if each != path] if guest else []
 
     def goals(self, scopes: Iterable[bytes], target: Target) -> list[TargetState]:
@@ -239,7 +238,7 @@ class Timeline:
     def _paths_by_vmid(self) -> dict[int, list[bytes]]:
         places = defaultdict(list)
         for path in self.paths:
-            if guest := parse_guest_path(path):
+            if guest := guest_at(path):
                 places[guest.vmid].append(path)
         return places
 
@@ -270,7 +269,7 @@ class Timeline:
         if gap := self._uncertain_revision(changes, start, target):
             return TargetState(path, UNKNOWN, changes[start:], gap)
         # Skip back over guest configurations with a task's lock, as nothing would release it.
-        while start and parse_guest_path(path) and lock_of(self.text_of(changes[start].before)):
+        while start and guest_at(path) and lock_of(self.text_of(changes[start].before)):
             start -= 1
         return TargetState(path, changes[start].before, changes[start:])
 

@@ -173,6 +173,8 @@ class PlanReport:
         if not reasons.isdisjoint(DUPLICATES):
             _advise(Remedy.KEEP_BOTH_GUESTS)
             return
+        if Finding.STORAGE_SILENT in reasons:  # the remedy is to bring the storage online
+            return
         refused = {path_of(each) for each in refusals}
         side_effects = effects_of(each for each in plan.changes if each.path not in refused)
         for line in _lines([*side_effects, *(each for each in warnings if each not in shown)]):

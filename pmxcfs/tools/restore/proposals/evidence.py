@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field, replace
 
-from pmxcfs.core.tree.guests import parse_guest_path
+from pmxcfs.core.pve.guests import guest_at
 from pmxcfs.tools.planner.plan import is_restorable
 from pmxcfs.tools.settling.remaining import VersionsOf
 from pmxcfs.tools.settling.substitutes import EARLIER_MAX, IsOrphaned, last_intact
@@ -105,7 +105,7 @@ def pasts_in(
         ]
         if not recent:
             continue
-        if guest := parse_guest_path(path):
+        if guest := guest_at(path):
             of_guest[guest.vmid] += recent
         elif is_restorable(path):
             files[path] = _past(timeline, _with_last_action_as_one(timeline, recent))
@@ -128,8 +128,8 @@ def _past(timeline: Timeline, changes: Sequence[Transition], created: int = 0) -
     last = changes[-1]
     if last.revision.is_sync:  # it was only noticed after a gap, which may hide other changes
         return LastChange(created=created)
-    was_renumbered = last.after is ABSENT and parse_guest_path(last.revision.target or b"")
-    if was_renumbered and parse_guest_path(last.path):
+    was_renumbered = last.after is ABSENT and guest_at(last.revision.target or b"")
+    if was_renumbered and guest_at(last.path):
         return LastChange(last.path, created=created)
     found: list[LastChange] = []
     for at, each in reversed([*enumerate(changes)]):

@@ -26,11 +26,11 @@ from pmxcfs.core.pve.files import (
     pair_of,
 )
 from pmxcfs.core.pve.guest_keys import changed_keys, keys_in, with_keys_of
+from pmxcfs.core.pve.guests import guest_at
 from pmxcfs.core.pve.kept_on_rollback import is_key_of, united_ids
 from pmxcfs.core.pve.needs import DEFINED_IN, USERS
 from pmxcfs.core.pve.sections import changed_settings, sections_of
 from pmxcfs.core.terminal.output import printable
-from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.core.tree.paths import COROSYNC_CONF
 from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind, Reason
 from pmxcfs.tools.planner.plan import is_restorable, node_of
@@ -64,7 +64,7 @@ class OtherFiles:
         known = {*self._scene.present.files, *self._backup, *self._scene.observed.files}
         selected = {path for path in known if self._selection.covers(path)}
         selected |= {each.path for each in self._selection.entries}
-        return sorted(x for x in selected - {COROSYNC_CONF} if not parse_guest_path(x))
+        return sorted(x for x in selected - {COROSYNC_CONF} if not guest_at(x))
 
     def units(self) -> list[Unit]:
         """Return the selected units that differ from the backup or are lost, and what they need."""

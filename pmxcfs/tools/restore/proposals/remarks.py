@@ -238,6 +238,9 @@ class Report:
         differing = {unit.subject for unit in units}
         hit = {x: self._hit_by_last_change(x, scene.present.files) for x in scene.observed.files}
         actions = {self._files.past(x).action for x in hit if hit[x] & differing}
+        # Proxmox VE empties a file when it deletes the only entry.
+        emptied = (x for x in self._written if scene.is_lost(x) and x in scene.present.files)
+        actions |= {self._files.past(x).action for x in emptied if has_entries(x)} - {None}
         for path, entries in hit.items() if not scene.selection.is_exact else ():
             is_selected = path in self._files.paths or path in LOGIN_SECRETS  # they follow a login
             in_backup = entries_of(path, self._backup.get(path, b"")) if is_selected else {}

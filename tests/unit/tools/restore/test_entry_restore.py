@@ -344,7 +344,8 @@ def test_a_storage_cfg_that_is_only_a_stray_line_is_repaired_by_the_printed_comm
 
 
 @pytest.mark.parametrize("rules", ["", "node-affinity: other\n\tnodes pve\n\n"])
-def test_a_rule_that_was_purged_together_with_a_restored_resource_is_left_to_undo(rules):
+@pytest.mark.parametrize("name", ["ha/resources.cfg:vm:100", "ha/resources.cfg"])
+def test_a_rule_that_was_purged_together_with_a_restored_resource_is_left_to_undo(rules, name):
     backup = {VM: vm(), "ha/resources.cfg": "vm: 100\n"}
     present = {VM: vm(), "ha/resources.cfg": "", "ha/rules.cfg": rules}
     rule = "node-affinity: home\n\tnodes pve\n\tresources vm:100\n"
@@ -352,7 +353,7 @@ def test_a_rule_that_was_purged_together_with_a_restored_resource_is_left_to_und
         b"ha/resources.cfg": past("ha/resources.cfg", "vm: 100\n", action=1),
         b"ha/rules.cfg": past("ha/rules.cfg", rules + rule, action=1),
     }
-    files, plan = restored(present, backup, "ha/resources.cfg:vm:100", files=history)
+    files, plan = restored(present, backup, name, files=history)
     assert files["ha/resources.cfg"] == "vm: 100\n"
     assert advised(plan) == ["undo --before 7 /etc/pve/ha/rules.cfg"]
 

@@ -314,6 +314,18 @@ def test_harmless_entries_go_back_beside_one_that_must_be_named(node, path, old,
     assert (node.run(printed_commands(said)[0])[0], node.files()[path]) == (0, old)
 
 
+def test_while_a_storage_is_offline_only_an_evident_accident_brings_its_disk_back(node):
+    by_proxmox(node, WITH_DISK)
+    node.offline = {b"tank"}
+    by_proxmox(node, guest(101), path=b"nodes/a/qemu-server/101.conf")
+    node.pause()
+    node.save(VM, guest(101))
+    status, said = node.run(f"undo --yes {VM.decode()}")
+    assert (status, node.files()[VM]) == (0, WITH_DISK), said
+    by_proxmox(node, guest())
+    assert "--force" not in refused(node, VM.decode())
+
+
 def test_the_only_subnet_does_not_return_without_its_record(node):
     subnets, state = b"sdn/subnets.cfg", b"sdn/pve-ipam-state.json"
     node.save(b"sdn/zones.cfg", b"simple: z\n\tipam pve\n")
