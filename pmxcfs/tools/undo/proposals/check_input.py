@@ -67,7 +67,7 @@ class Period:
 
     def _cut_off(self, difference: Difference) -> set[Asset]:
         path, guest = difference.path, difference.guest
-        if guest is None or guest.is_reused or not difference.is_recorded:
+        if guest is None or guest.vmid in self._creations or not difference.is_recorded:
             return set()
         later = (self._timeline.text_of(change.after) for change in guest.changes)
         versions = [difference.content or b"", *later]
