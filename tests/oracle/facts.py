@@ -150,6 +150,8 @@ def _units_of(path, text):
         return dict(unit for line in text.splitlines() for unit in _user_units(line))
     if path == "priv/shadow.cfg":
         return {f"{line.partition(':')[0]}@pve": line for line in text.splitlines()}
+    if path == "priv/authorized_keys":
+        return {line: line for line in text.splitlines()}
     if path == "priv/token.cfg":
         return {line.partition(" ")[0]: line for line in text.splitlines()}
     if path == "priv/tfa.cfg" and text:

@@ -16,6 +16,7 @@ import re
 from dataclasses import dataclass
 
 from tests.oracle import facts
+from tests.oracle.keys import SSH_KEY
 
 REPAIRED = "repaired"
 REPAIRED_NEXT = "repaired by the next command"
@@ -37,8 +38,12 @@ VERDICTS = (*SUCCESSES, NO_DAMAGE, AS_IN_BACKUP, NOT_REPAIRED, OVERRIDDEN, *FAIL
 
 REMAINS, UNKNOWABLE = "remains", "unknowable"
 
-MEANT = {("storage.cfg", "spare"), ("user.cfg", "group ops")}
-"""The entries that an administrator meant to append when overwriting a file. They may stay."""
+MEANT = {
+    ("storage.cfg", "spare"),
+    ("user.cfg", "group ops"),
+    ("priv/authorized_keys", SSH_KEY(2, "laptop").strip()),
+}
+"""The entries that an administrator meant to add, by mistake or after a wipe. They may stay."""
 
 REVERTIBLE_FILES = (
     "guest", "user.cfg", "priv/shadow.cfg", "priv/token.cfg", "priv/tfa.cfg", "datacenter.cfg",
@@ -299,7 +304,7 @@ class Case:
             ):
                 continue
             if unit not in self.truth.units:
-                if path == facts.UNKNOWN_FILE:
+                if path in (facts.UNKNOWN_FILE, "priv/authorized_keys"):
                     yield Finding(HARM, path, "was removed on purpose, and is back unasked")
             elif path == "storage.cfg" and unit in self.repaired.units:
                 keys = facts.changed_keys(unit, self.truth.units[unit], self.repaired.units[unit])

@@ -64,17 +64,24 @@ def last_intact(
 def cut_off_assets(path: bytes, versions: Sequence[bytes], is_orphaned: IsOrphaned) -> set[Asset]:
     """Return what a guest's file has lost to accidents, and so still exists outside /etc/pve.
 
-    ``versions`` are oldest first, and end with the present one. Whoever removes a snapshot by hand
-    deletes whole sections, so that is no such accident.
+    ``versions`` are oldest first, and end with the present one.
     """
     assets: set[Asset] = set()
     for earlier, text in pairwise(each for each in versions if each.strip()):
         assets -= guest_of(text).assets
-        is_by_hand = earlier.startswith(text) and earlier[len(text) :].lstrip().startswith(b"[")
         lost = guest_of(earlier).assets - guest_of(text).assets
-        if lost and not is_by_hand and _is_remnant(path, text, earlier, is_orphaned):
+        may_be_accident = bool(lost) and not _may_be_deliberate(text, earlier)
+        if may_be_accident and _is_remnant(path, text, earlier, is_orphaned):
             assets |= lost
     return assets
+
+
+def _may_be_deliberate(text: bytes, earlier: bytes) -> bool:
+    """Whether only the last line or whole sections at the end were removed."""
+    if not (earlier.startswith(text) and text.endswith(b"\n")):
+        return False
+    removed = earlier[len(text) :].strip()
+    return removed.startswith(b"[") or b"\n" not in removed
 
 
 def _is_remnant(path: bytes, text: bytes, earlier: bytes, is_orphaned: IsOrphaned) -> bool:

@@ -228,7 +228,8 @@ class OtherFiles:
             yield _stays(path, Reason.NOTHING_TO_MIX)
         elif not newest or is_named:
             return
-        elif is_state or is_ticket_key(path):  # they change every day, which is no damage
+        elif is_state or (is_ticket_key(path) and not self._scene.is_wiped):
+            # They change every day, which is no damage.
             yield Kind.NOTE.of(path, Reason.SECRET_IN_USE)
         elif kind.role is not Role.SETTING or not kind.module:
             yield _stays(path, Reason.SENSITIVE)

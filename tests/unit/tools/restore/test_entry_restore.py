@@ -835,3 +835,11 @@ def test_a_zone_does_not_return_without_its_controller(key):
     _, plan = restored(present, backup, "sdn/zones.cfg")
     assert (plan.changes, bool(plan.failures)) == ([], True)
     assert restored(present, backup, *backup)[1].failures == []
+
+
+def test_after_a_wipe_one_next_command_replaces_all_keys_that_proxmox_has_made():
+    keys = ("authkey.pub", "priv/authkey.key", "priv/pve-root-ca.key", "pve-www.key")
+    present = dict.fromkeys(keys, "new") | {"storage.cfg": None}
+    files, plan = restored(present, dict.fromkeys(keys, "old"))
+    assert {files[each] for each in keys} == {"new"}
+    assert advised(plan) == [f"restore B {' '.join(keys)}"]
