@@ -24,6 +24,7 @@ from pmxcfs.tools.merge import command_line as command
 from pmxcfs.tools.merge import merger, suggestions
 from pmxcfs.tools.offline.import_extract import extract
 from tests.support.modes import open_to_others, umask
+from tests.support.planted_secrets import IN_TREE, MARKER, planted
 from tests.support.scenes.merge import base, copied, edited, move, remove, write
 
 OTHER = frozenset({NodeId(2)})
@@ -567,3 +568,16 @@ def test_a_renumbered_guest_gets_its_firewall(scene):
         subprocess.run(line, shell=True, check=True)
     assert scene.text("nodes/one/qemu-server/102.conf") == "name: ours\n"
     assert scene.text("firewall/102.fw") == rules
+
+
+@pytest.mark.parametrize("has_base", [True, False])
+@pytest.mark.parametrize("is_removal", [False, True])
+def test_no_conflict_shows_a_secret(scene, has_base, is_removal):
+    old, there, here = ([write(*each) for each in planted(IN_TREE, x).items()] for x in (1, 2, 3))
+    there = [*map(remove, IN_TREE)] if is_removal else there
+    guests = [remove(f"nodes/one/qemu-server/{vmid}.conf") for vmid in (100, 101)]
+    scene.split(there, here, before=[*guests, *old], has_base=has_base)
+    output = scene.merge("--yes")[1]
+    (summary,) = scene.state.glob("config.db.merge-*/left.txt")
+    assert "stay [1]" in output
+    assert MARKER.findall(output + summary.read_text()) == []
