@@ -105,7 +105,9 @@ class _StepFinder:
         """Return the commands for what has stayed, and then those for newer revisions."""
         ladders = self._ladders() | dict(self._for_repairs(repairs))
         needed = smallest_consents(ladders.items(), self._given_with)
-        order = sorted(needed, key=lambda x: (not x.undo_before, x.is_exact, x.undo_before))
+        rank = {goal: at for at, goal in enumerate(ladders)}
+        order = sorted(needed, key=lambda x: min(rank[goal] for goal in needed[x]))
+        order.sort(key=lambda x: (not x.undo_before, x.is_exact, x.undo_before))
         undone = {goal for each in needed if each.undo_before for goal in needed[each]}
         newer = ((goal, undos) for goal, undos in self._newer_versions() if goal not in undone)
         optional = smallest_consents(newer, self._given_with)
