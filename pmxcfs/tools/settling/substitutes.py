@@ -18,6 +18,7 @@ from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.check.inventory import Inventory
 from pmxcfs.tools.planner.plan import Files, node_of, places_of, unit_at
 from pmxcfs.tools.settling.vmids import PLACEHOLDER_LOCKS
+from pmxcfs.tools.timeline.recorded import ABSENT, EMPTY, Timeline, Transition
 
 IsOrphaned = Callable[[str], bool | None]
 """Whether the storage has a volume for this guest that no other guest names; None if unknown."""
@@ -59,6 +60,19 @@ def last_intact(
         if text == versions[intact] or not _is_remnant(path, text, versions[intact], is_orphaned):
             intact = index
     return intact
+
+
+def begins_anew(timeline: Timeline, changes: Sequence[Transition], at: int) -> bool:
+    """Whether a change creates a file, or fills one whose only entry was deleted some time before.
+
+    What it writes is then no remnant of the earlier revisions.
+    """
+    change = changes[at]
+    if change.before is ABSENT:
+        return True
+    if not at or change.before != EMPTY or not has_entries(change.path) or change.path == USERS:
+        return False
+    return changes[at - 1].action != change.action and bool(timeline.text_of(change.after))
 
 
 def cut_off_assets(path: bytes, versions: Sequence[bytes], is_orphaned: IsOrphaned) -> set[Asset]:

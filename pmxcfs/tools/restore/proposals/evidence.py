@@ -8,7 +8,7 @@ from dataclasses import dataclass, field, replace
 from pmxcfs.core.pve.guests import guest_at
 from pmxcfs.tools.planner.plan import is_restorable
 from pmxcfs.tools.settling.remaining import VersionsOf
-from pmxcfs.tools.settling.substitutes import EARLIER_MAX, IsOrphaned, last_intact
+from pmxcfs.tools.settling.substitutes import EARLIER_MAX, IsOrphaned, begins_anew, last_intact
 from pmxcfs.tools.settling.vmids import last_creation
 from pmxcfs.tools.timeline.recorded import ABSENT, ActionId, Timeline, Transition
 
@@ -135,6 +135,8 @@ def _past(timeline: Timeline, changes: Sequence[Transition], created: int = 0) -
     for at, each in reversed([*enumerate(changes)]):
         is_of_earlier_guest = bool(found) and each.revision.number <= created
         if each.revision.is_sync or is_of_earlier_guest or len(found) > EARLIER_MAX:
+            break
+        if found and each.before is not ABSENT and begins_anew(timeline, changes, at):
             break
         if each.before != last.after and (text := timeline.text_of(each.before)).strip():
             saved = changes[at - 1].revision.number if at else 0

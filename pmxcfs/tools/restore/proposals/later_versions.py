@@ -23,8 +23,8 @@ from pmxcfs.tools.planner.plan import (
     unit_at,
 )
 from pmxcfs.tools.settling.settle import Draft, Proposal, settle
-from pmxcfs.tools.settling.substitutes import EARLIER_MAX, last_intact
-from pmxcfs.tools.timeline.recorded import ABSENT, Timeline, Transition
+from pmxcfs.tools.settling.substitutes import EARLIER_MAX, begins_anew, last_intact
+from pmxcfs.tools.timeline.recorded import Timeline, Transition
 
 Later = dict[bytes, list[Transition]]
 """The changes of each file after the backup."""
@@ -90,8 +90,8 @@ def _units(backup: Files, latest: Files) -> list[_Unit]:
 def _replaced_texts(changes: Sequence[Transition], timeline: Timeline) -> list[_Replaced]:
     """Return the known earlier texts of a file since it was last created, oldest first."""
     texts: list[_Replaced] = []
-    for each in changes:
-        if each.before is ABSENT:
+    for at, each in enumerate(changes):
+        if begins_anew(timeline, changes, at):
             texts.clear()
         elif text := timeline.text_of(each.before):
             texts.append(_Replaced(text, each.revision.number))

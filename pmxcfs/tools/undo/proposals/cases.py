@@ -24,7 +24,7 @@ from pmxcfs.tools.planner.decisions import Decision, Kind
 from pmxcfs.tools.planner.plan import FileChange, places_of
 from pmxcfs.tools.planner.replicas import replica_objection
 from pmxcfs.tools.planner.undo_reasons import UndoReason
-from pmxcfs.tools.settling.substitutes import EARLIER_MAX, last_intact
+from pmxcfs.tools.settling.substitutes import EARLIER_MAX, begins_anew, last_intact
 from pmxcfs.tools.settling.understood import doubtful_keys, is_understood, with_understood_entries
 from pmxcfs.tools.timeline.recorded import ABSENT, DIRECTORY, BeforeRevision, ToRevision, Transition
 from pmxcfs.tools.undo.proposals.differences import Difference, Facts, GuestPast, Request
@@ -112,10 +112,11 @@ def before_remnant(difference: Difference, facts: Facts) -> Revision | None:
         return None
     first = difference.goal.undone[0].revision.number
     saves: list[Transition] = []
-    for each in reversed(timeline.paths[path]):
+    changes = timeline.paths[path]
+    for at, each in reversed([*enumerate(changes)]):
         if each.revision.number >= first:
             continue
-        if each.before is ABSENT or each.revision.is_sync or len(saves) == EARLIER_MAX:
+        if begins_anew(timeline, changes, at) or each.revision.is_sync or len(saves) == EARLIER_MAX:
             break  # an earlier file at this path may have been another guest's
         if timeline.text_of(each.before).strip():
             saves.insert(0, each)

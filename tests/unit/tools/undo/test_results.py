@@ -326,6 +326,15 @@ def test_while_a_storage_is_offline_only_an_evident_accident_brings_its_disk_bac
     assert "--force" not in refused(node, VM.decode())
 
 
+def test_an_entry_that_has_followed_the_only_other_one_is_no_remnant(node):
+    path = b"jobs.cfg"
+    by_proxmox(node, b"vzdump: a\n\tall 1\n", b"", b"vzdump: b\n\tall 1\n", path=path)
+    node.pause()
+    node.do(Delete(path))
+    status, said = node.run("undo --yes jobs.cfg")
+    assert (status, node.files()[path]) == (0, b"vzdump: b\n\tall 1\n"), said
+
+
 def test_the_only_subnet_does_not_return_without_its_record(node):
     subnets, state = b"sdn/subnets.cfg", b"sdn/pve-ipam-state.json"
     node.save(b"sdn/zones.cfg", b"simple: z\n\tipam pve\n")
