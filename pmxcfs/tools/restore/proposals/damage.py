@@ -51,9 +51,17 @@ def pieces_of(path: bytes, content: bytes, in_backup: bytes) -> list[Piece]:
 def _lines(
     path: bytes, content: bytes, in_backup: bytes, missing: AbstractSet[bytes]
 ) -> Iterator[Piece]:
-    """Only a last line that is cut off belongs to entries: those of the lines that it begins."""
-    complete, newline, last = content.rpartition(b"\n")
-    yield Piece(complete + newline)
-    is_cut = last and unreadable_in(path, last)
-    whole = [each for each in in_backup.split(b"\n") if is_cut and each.startswith(last)]
-    yield Piece(last, {name for each in whole for name in entries_of(path, each)} & missing)
+    """An unreadable line belongs to the backup's lines that have its words, or begin with it."""
+    unreadable = {each.strip() for each in unreadable_in(path, content)}
+    if not (unreadable and missing):
+        yield Piece(content)
+        return
+    old_lines = in_backup.split(b"\n")
+    by_words = {tuple(_WORD.findall(each)): each for each in old_lines}
+    for line in content.splitlines(keepends=True):
+        originals = []
+        if line.strip() in unreadable:
+            originals = [by_words.get(tuple(_WORD.findall(line)), b"")]
+            if not line.endswith(b"\n"):
+                originals += (each for each in old_lines if each.startswith(line))
+        yield Piece(line, {name for each in originals for name in entries_of(path, each)} & missing)

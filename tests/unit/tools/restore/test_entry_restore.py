@@ -441,10 +441,10 @@ def test_a_role_returns_before_its_permission_although_a_user_was_appended():
     assert files["user.cfg"] == ROOT + role + granted + ANN
 
 
-def test_an_unreadable_line_stays_however_much_it_resembles_an_entry():
-    present = LOGINS | {"user.cfg": LOGINS["user.cfg"].replace("user:ann", "user;ann")}
+def test_a_line_with_a_mistyped_word_stays_however_much_it_resembles_an_entry():
+    present = LOGINS | {"user.cfg": LOGINS["user.cfg"].replace("user:ann", "usr:ann")}
     files, plan = restored(present, LOGINS, "user.cfg", "user.cfg:ann@pve")
-    assert {"user:ann@pve:1:0:::::x:", "user;ann@pve:1:0:::::x:"} < {*files["user.cfg"].split()}
+    assert {"user:ann@pve:1:0:::::x:", "usr:ann@pve:1:0:::::x:"} < {*files["user.cfg"].split()}
     assert reasons(plan.failures) == {"still_damaged"}
     assert advised(plan) == ["restore --exact --dry-run B user.cfg"]
 
@@ -843,3 +843,11 @@ def test_after_a_wipe_one_next_command_replaces_all_keys_that_proxmox_has_made()
     files, plan = restored(present, dict.fromkeys(keys, "old"))
     assert {files[each] for each in keys} == {"new"}
     assert advised(plan) == [f"restore B {' '.join(keys)}"]
+
+
+def test_a_line_with_a_mistyped_separator_goes_when_its_entry_returns():
+    good = "user:ann@pve:1:0::::::\n"
+    newer = "user;bob@pve:1:0::::::\n"
+    present = {"user.cfg": good.replace("user:", "user;") + newer}
+    files, _ = restored(present, {"user.cfg": good}, "user.cfg:ann@pve")
+    assert sorted(files["user.cfg"].splitlines(keepends=True)) == [good, newer]
