@@ -11,8 +11,8 @@ Names and addresses that only the reader knows are shell variables, written as `
 that a command fails if the reader has not set them. The recipe's text gives an example of each, as
 ``NAME=value`` in backticks, which replaces the variable in the steps.
 
-A recipe's first line says which daemon it needs. ``tests/typed_recipes.toml`` names the tests that
-type it with each.
+A recipe works with both daemons, unless its first line, or that of its page, names one.
+``tests/typed_recipes.toml`` names the tests that type it with each.
 """
 
 import re
