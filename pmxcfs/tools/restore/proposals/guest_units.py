@@ -227,6 +227,8 @@ class Guests:
         if vmid in self._scene.places:
             return False
         last_task = {*self._observed.tasks.get(vmid, ())[-1:]}
+        if self._recorded(vmid).created:  # a script starts no task, so it may be an earlier guest's
+            last_task = set()
         lock = guest_of(self.past(vmid).previous).lock
         return bool(DESTROYING_TASKS & last_task) or lock in PLACEHOLDER_LOCKS
 

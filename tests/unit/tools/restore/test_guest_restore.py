@@ -518,3 +518,10 @@ def test_without_a_history_the_task_log_shows_that_snapshots_have_changed(
         {}, {VM: vm(sections=sections)}, "100", volumes=[DISK], tasks={100: tasks}
     )
     assert (VM not in files, bool(plan.failures)) == (is_outdated, is_outdated)
+
+
+def test_a_lost_guest_returns_although_an_earlier_one_with_its_vmid_was_destroyed():
+    later = another_vm()
+    facts = {"guests": {100: past(VM, later, created=5)}, "tasks": {100: ["qmdestroy"]}}
+    files, _ = restored({}, {VM: vm()}, "100", volumes=[DISK], **facts)
+    assert files[VM] == later
