@@ -32,6 +32,7 @@ INVALID = {
 VALID = {
     VM: b"boot: \r\nmemory: 64\r\nrunning-nets-host-mtu:\n\n[special:cloudinit]\nname: a",
     CT: b"#\xc3\xa4\narch: amd64\nlxc.environment.runtime: A=b\n",
+    b"nodes/pve/qemu-server/102.conf": b"cpu: custom-defined-elsewhere,flags=+aes\n",
     b"storage.cfg": b"dir: aa\n\tpath /a",
     b"ha/rules.cfg": RULE % b"one",
     b"firewall/100.fw": b"[RULES]\nIN SSH(ACCEPT)\n",

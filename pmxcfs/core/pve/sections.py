@@ -42,10 +42,10 @@ class Section(NamedTuple):
         return [each.removeprefix(prefix) for each in items if each.startswith(prefix)]
 
     def comparable_values(self, key: str) -> list[bytes]:
-        """Like ``values``, but a list that Proxmox VE writes in any order is sorted."""
+        """Like ``values``, but a list in any order is sorted, and a bare flag is 1."""
         if key.encode(errors="surrogateescape") in _UNORDERED:
             return [b",".join(sorted(self.items(key)))] if self.values(key) else []
-        return self.values(key)
+        return [value or b"1" for value in self.values(key)]
 
     @property
     def comparable_settings(self) -> list[tuple[str, bytes]]:
@@ -78,7 +78,7 @@ class Section(NamedTuple):
             key, *value = line.strip().split(None, 1)
             if value and key in _UNORDERED:
                 value = sorted(split_list(value[0]))
-            settings.append(b" ".join([key, *value]))
+            settings.append(b" ".join([key, *(value or [b"1"])]))
         return (b"".join(header.split()), *settings)
 
     def edited(self, key: str, change: Callable[[bytes], bytes]) -> "Section":

@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Collection, Mapping
 from typing import Final
 
-from pmxcfs.core.pve.files import TABLE, kind_of
+from pmxcfs.core.pve.files import TABLE, Role, kind_of
 
 GUEST_NAME: Final = re.compile(
     rb"(?i)(?:(?:vm|ct|qm|pct|qemu|lxc)[-_]?)?([1-9][0-9]{2,8})(?:[-_.].*)?\.(?:conf|cfg|txt)\b.*"
@@ -67,8 +67,12 @@ def _place_of(path: bytes, roots: Collection[bytes]) -> bytes | None:
     name = names[-1]
     if _FIREWALL_NAME.fullmatch(name):
         return b"firewall/" + name
-    if name in _FIXED_PATHS and (name.endswith(b".cfg") or b"/".join(names[:-1]) in roots):
+    is_in_root = b"/".join(names[:-1]) in roots
+    if name in _FIXED_PATHS and (name.endswith(b".cfg") or is_in_root):
         return name
+    places = [x for x in _FIXED_PATHS if _name(x) == name and kind_of(x).role is Role.SETTING]
+    if len(places) == 1 and is_in_root:
+        return places[0]
     if re.fullmatch(rb"(?:.*/)?(?:qemu-server|lxc)/[1-9][0-9]{2,8}\.conf", path, re.DOTALL):
         return b"/".join(names[-2:])
     return None

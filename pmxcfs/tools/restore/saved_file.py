@@ -14,7 +14,7 @@ from typing import Final
 from pmxcfs.core.errors import CommandError
 from pmxcfs.core.options import MOUNTPOINT, host_name
 from pmxcfs.core.pve.files import TABLE, Syntax, kind_of
-from pmxcfs.core.pve.guests import guest_of
+from pmxcfs.core.pve.guests import guest_of, is_same_guest
 from pmxcfs.core.pve.needs import Configuration
 from pmxcfs.core.pve.printed_config import completed, has_mask, is_printed
 from pmxcfs.core.terminal.output import path_argument
@@ -95,9 +95,8 @@ def with_guests_completed(source: Source, mount: Mount) -> Source:
     for vmid, path in printed.items():
         if files[path] != present.guest(vmid) or has_mask(files[path]):
             versions = (present.guest(vmid), *earlier.get(vmid, ()))
-            newest = next(
-                (x for x in versions if guest_of(x).disks and not has_mask(x)), versions[0]
-            )
+            own = (x for x in versions if is_same_guest(x, files[path]) is not False)
+            newest = next((x for x in own if guest_of(x).disks and not has_mask(x)), versions[0])
             files[path], missing = completed(files[path], newest)
             if missing:
                 gaps.append(Kind.IMPOSSIBLE.of(vmid, Reason.COPY_LACKS, missing))

@@ -91,11 +91,11 @@ def cut_off_assets(path: bytes, versions: Sequence[bytes], is_orphaned: IsOrphan
 
 
 def _may_be_deliberate(text: bytes, earlier: bytes) -> bool:
-    """Whether only the last line or whole sections at the end were removed."""
+    """Whether only the last setting or whole sections at the end were removed."""
     if not (earlier.startswith(text) and text.endswith(b"\n")):
         return False
     removed = earlier[len(text) :].strip()
-    return removed.startswith(b"[") or b"\n" not in removed
+    return removed.startswith(b"[") or (b"\n" not in removed and b"\n[" not in text)
 
 
 def _is_remnant(path: bytes, text: bytes, earlier: bytes, is_orphaned: IsOrphaned) -> bool:

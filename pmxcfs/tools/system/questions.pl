@@ -317,7 +317,12 @@ sub parsers {
     %planned = map { bytes_of($_) } $request->{files}->%*;
     my $read_file = \&PVE::Cluster::get_config;
     no warnings qw(redefine once);
-    local *PVE::Cluster::get_config = sub { $planned{ $_[0] } // eval { $read_file->(@_) } };
+    # A guest's parser looks up its CPU model. That is a reference, which the caller checks in the planned tree.
+    my @models = List::Util::uniq(map { /\bcustom-([\w-]+)/g } @planned{ grep { $_ =~ $GUEST } keys %planned });
+    local *PVE::Cluster::get_config = sub {
+        return join('', map { "cpu-model: $_\n\n" } @models) if $_[0] eq 'virtual-guest/cpu-models.conf';
+        return $planned{ $_[0] } // eval { $read_file->(@_) };
+    };
 
     my %verdicts;
     for my $path (sort keys %planned) {

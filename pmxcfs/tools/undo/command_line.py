@@ -50,6 +50,7 @@ from pmxcfs.tools.undo.commands import Commands, offer
 from pmxcfs.tools.undo.named_parts import before_last_change, check_parts, parts_of
 from pmxcfs.tools.undo.named_units import from_backup, paths_of, target_of
 from pmxcfs.tools.undo.plan_report import PlanReport
+from pmxcfs.tools.undo.proposals.cases import guest_that_must_be_idle
 from pmxcfs.tools.undo.proposals.differences import Facts, Request, find_differences
 from pmxcfs.tools.undo.proposals.last_action import actions_on, start_of_last_action
 from pmxcfs.tools.undo.proposals.plan import plan_undo, refusals_in
@@ -275,7 +276,7 @@ def _idle_guests(plan: Plan, facts: Facts, request: Request) -> list[bytes]:
     differences = find_differences(facts, request)
     forced = {each.subject for each in plan.decisions if each.reason is UndoReason.GUEST_IN_USE}
     paths = (change.path for change in plan.changes if change.path not in forced)
-    return [path for path in paths if differences[path].displaced_guest]
+    return [path for path in paths if guest_that_must_be_idle(differences[path], facts)]
 
 
 def _refuse_started_guests(plan: Plan, idle_guests: Sequence[bytes], mount: Mount) -> Plan:

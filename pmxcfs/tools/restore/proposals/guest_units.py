@@ -193,7 +193,7 @@ class Guests:
         No storage lists snapshots, but Proxmox VE locks a guest while it deletes one.
         """
         text = self.past(vmid).previous
-        if not text or not self.current(vmid).strip() or self._scene.selection.is_exact:
+        if not text or not self.current(vmid).strip():
             return []
         if differ_only_plainly(self.current(vmid), text):
             return []

@@ -100,6 +100,8 @@ class Report:
         scene = self._scene
         is_lost = scene.is_lost(unit.path)
         if unit.version is None:
+            if unit.subject in self._written:  # IPAM's state gets the records of returning subnets
+                return
             is_newer = isinstance(unit.subject, int) and unit.subject not in scene.backup_places
             was_deleted = is_newer and Finding.ASSET_DELETED in {x.reason for x in unit.objections}
             yield from (x.as_kind(Kind.NOTE) if was_deleted else x for x in unit.objections)
@@ -222,9 +224,10 @@ class Report:
 
     def _newer_parts_that_are_lost(self, units: Sequence[Unit]) -> Iterator[Decision]:
         """Yield what the last change of a damaged guest took, and only the history has."""
+        kind = Kind.WARNING if self._scene.selection.is_exact else Kind.IMPOSSIBLE
         for vmid in self._selected:
             if removed := self._guests.removed_by_last_change(vmid, self._context.inventory):
-                yield Kind.IMPOSSIBLE.of(vmid, Reason.NEWER_PARTS_LOST, removed)
+                yield kind.of(vmid, Reason.NEWER_PARTS_LOST, removed)
         differing = {unit.subject for unit in units}
         actions = {self._guests.past(x).action for x in differing if isinstance(x, int)} - {None}
         for vmid in {*self._selected} - self._scene.backup_places.keys() - differing:

@@ -70,8 +70,8 @@ def risks_of(difference: Difference, facts: Facts, request: Request) -> Iterator
     """Yield a warning for each way in which undoing this path may do harm."""
     path = difference.path
     warn = Kind.WARNING.of
-    displaced = difference.displaced_guest
-    if displaced and not _is_copy(difference, facts) and (objection := facts.objection(displaced)):
+    displaced = guest_that_must_be_idle(difference, facts)
+    if displaced and (objection := facts.objection(displaced)):
         yield warn(path, UndoReason.GUEST_IN_USE, [objection], path=as_fact(displaced))
     if difference.source:  # the guest only moves back, with its present content
         return
@@ -100,6 +100,12 @@ def risks_of(difference: Difference, facts: Facts, request: Request) -> Iterator
         yield warn(path, UndoReason.RECONFIGURES_CLUSTER)
     if difference.guest and DIRECTORY not in (difference.goal.state, difference.present):
         yield from _guest_risks(difference, difference.guest, facts)
+
+
+def guest_that_must_be_idle(difference: Difference, facts: Facts) -> bytes | None:
+    """Return the path of the guest that would lose its only configuration."""
+    displaced = difference.displaced_guest
+    return None if displaced is None or _is_copy(difference, facts) else displaced
 
 
 def before_remnant(difference: Difference, facts: Facts) -> Revision | None:
@@ -170,7 +176,8 @@ def _is_copy(difference: Difference, facts: Facts) -> bool:
     if not (difference.content and difference.text) or difference.source:
         return False
     others = (x for x in places_of(facts.present.files).values() if x != difference.path)
-    return any(facts.text_at(each) == difference.text for each in others)
+    text = difference.text
+    return any(x == text or is_same_guest(x, text) for x in map(facts.text_at, others))
 
 
 def _loses_secret_or_state(difference: Difference, request: Request) -> bool:

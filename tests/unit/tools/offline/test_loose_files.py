@@ -43,6 +43,12 @@ def test_guests_are_recognised_by_name_and_content(read, names):
         require_whole_copy(source)
 
 
+def test_a_setting_with_a_unique_name_goes_to_its_directory_but_no_key_does(read):
+    source = read({"storage.cfg": STORAGES, "100.conf": VM, "usb.cfg": b"#\n", "known_hosts": b"a"})
+    assert b"mapping/usb.cfg" in source.snapshot.files
+    assert b"priv/known_hosts" not in source.snapshot.files
+
+
 def test_other_files_go_to_their_place_or_are_named_as_a_gap(read):
     files = {"sys/storage.cfg": STORAGES, "fw/100.fw": b"[RULES]\n", "sys/interfaces": b"auto lo\n"}
     files |= {

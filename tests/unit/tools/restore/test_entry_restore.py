@@ -851,3 +851,9 @@ def test_a_line_with_a_mistyped_separator_goes_when_its_entry_returns():
     present = {"user.cfg": good.replace("user:", "user;") + newer}
     files, _ = restored(present, {"user.cfg": good}, "user.cfg:ann@pve")
     assert sorted(files["user.cfg"].splitlines(keepends=True)) == [good, newer]
+
+
+def test_a_flag_that_proxmox_has_rewritten_without_its_value_is_no_change():
+    old = "graphite: g\n\tdisable 1\n\tserver a\n"
+    _, plan = restored({"status.cfg": old.replace("disable 1", "disable")}, {"status.cfg": old})
+    assert (plan.changes, plan.failures) == ([], [])

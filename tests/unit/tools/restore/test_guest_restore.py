@@ -525,3 +525,11 @@ def test_a_lost_guest_returns_although_an_earlier_one_with_its_vmid_was_destroye
     facts = {"guests": {100: past(VM, later, created=5)}, "tasks": {100: ["qmdestroy"]}}
     files, _ = restored({}, {VM: vm()}, "100", volumes=[DISK], **facts)
     assert files[VM] == later
+
+
+def test_an_exact_restore_warns_of_a_newer_snapshot_that_an_accident_took():
+    history = {100: past(VM, vm(sections=SNAPSHOT))}
+    present = {VM: "onboot: 1\n"}
+    files, plan = restored(present, {VM: vm()}, "100", guests=history, is_exact=True)
+    assert (files[VM], plan.failures) == (vm(), [])
+    assert "warning: the last change also affected" in said_by(plan)

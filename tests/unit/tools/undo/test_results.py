@@ -335,6 +335,17 @@ def test_an_entry_that_has_followed_the_only_other_one_is_no_remnant(node):
     assert (status, node.files()[path]) == (0, b"vzdump: b\n\tall 1\n"), said
 
 
+def test_the_undo_of_a_copied_file_is_carried_out_after_its_confirmation(node, monkeypatch):
+    monkeypatch.setattr("pmxcfs.tools.undo.command_line.ask_yes_no", lambda _: True)
+    monkeypatch.setattr(GuestActivity, "objection", lambda *_: "it may be running")
+    by_proxmox(node, WITH_RAM)
+    by_proxmox(node, guest(101, b"cores: 2\n"), path=b"nodes/a/qemu-server/101.conf")
+    node.pause()
+    node.save(VM, guest(101))
+    status, said = node.run(f"undo {VM.decode()}")
+    assert (status, node.files()[VM]) == (0, WITH_RAM), said
+
+
 def test_the_only_subnet_does_not_return_without_its_record(node):
     subnets, state = b"sdn/subnets.cfg", b"sdn/pve-ipam-state.json"
     node.save(b"sdn/zones.cfg", b"simple: z\n\tipam pve\n")
