@@ -53,7 +53,8 @@ class Replay:
         result = {"seed": recording["seed"], "has_history": self.has_history}
         with self.install() as daemon, ExitStack() as cleanup:
             _provide_programs(self.has_proxmox)
-            words = self._live_through_history()
+            # The undo that only serves as a comparison needs no backup, which is slow.
+            words = self._live_through_history(has_backup=verb in ("restore", self.verbs[0]))
             for vmid in recording["running"]:
                 cleanup.enter_context(_idle_vm(vmid))
             if explains:
@@ -71,17 +72,13 @@ class Replay:
                 result["attempts"].append(self._attempt(command))
         return result
 
-    def _live_through_history(self):
+    def _live_through_history(self, has_backup):
         """Take the steps and the backup. Return the values of the commands' placeholders."""
         steps, count = self.recording["steps"], self.recording["backup"]["steps"]
         for step in steps[:count]:
             _take(step, ago_s=60)
-        _provide_volumes(self.recording, "backup", self.has_proxmox)
-        _, output = host.ctl("backup")  # its status also tells of damage in the tree
-        archives = list(host.BACKUPS.glob("*.tar.gz"))
-        if not archives or "Traceback" in output:
-            raise RuntimeError(f"the backup has failed: {output}")
-        words = {accidents.BACKUP: str(archives[0]), accidents.BACKUP_TIME: _moment()}
+        words = {accidents.BACKUP: self._back_up()} if has_backup else {}
+        words[accidents.BACKUP_TIME] = _moment()
         for step in steps[count:]:
             _take(step, ago_s=-1)  # the task log counts in seconds
         if host.read_tree() != facts.tree_after(steps):
@@ -89,6 +86,14 @@ class Replay:
         _provide_volumes(self.recording, "truth", self.has_proxmox)
         (RUN / "copy").write_text(self.recording["accident"].get("copy", ""))
         return words | {accidents.COPY: str(RUN / "copy")}
+
+    def _back_up(self):
+        _provide_volumes(self.recording, "backup", self.has_proxmox)
+        _, output = host.ctl("backup")  # its status also tells of damage in the tree
+        archives = list(host.BACKUPS.glob("*.tar.gz"))
+        if not archives or "Traceback" in output:
+            raise RuntimeError(f"the backup has failed: {output}")
+        return str(archives[0])
 
     def _cause_accident(self):
         accident = self.recording["accident"]
