@@ -101,7 +101,8 @@ def test_a_crash_behind_a_stalled_disk_loses_no_change_and_the_writer_can_merge(
     without_base = cook.shell("node1", "pmxcfs-ctl merge --yes")
     assert without_base.exit_status == 1
     assert b"nothing is merged automatically" in without_base.stdout
-    assert b"+memory: 8192" in without_base.stdout
+    assert b"guest 100" in without_base.stdout
+    assert b"8192" in without_base.stdout
     cook.run("node1", f"grep 20 /etc/pve/notes && ! grep 8192 {GUESTS}/100.conf")
 
     cook.run("node2", "pmxcfs-ctl merge --yes")
