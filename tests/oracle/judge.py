@@ -176,7 +176,7 @@ class Case:
         return sorted([
             *self._invented_versions(), *self._new_defects(), *self._wrong_disks(),
             *self._inherited_references(), *self._revoked_logins(), *self._unasked_reverts(),
-            *self._remaining_damage(),
+            *self._inherited_states(), *self._remaining_damage(),
         ])  # fmt: skip
 
     def is_repairable(self):
@@ -385,6 +385,14 @@ class Case:
                 is_known = self.has_history or ("guest", vmid) not in self.damaged_units
                 text = f"has inherited {' '.join(unit).strip()} from another guest"
                 yield Finding(HARM if is_known else UNKNOWABLE, vmid, text)
+
+    def _inherited_states(self):
+        """A later guest's HA resource has the name of the earlier one's."""
+        for path, vmid in self.written_units - self.damaged_units:
+            is_later = vmid in self.damaged.guests and vmid not in self.same_guests
+            has_both = all((path, vmid) in x.units for x in (self.truth, self.repaired))
+            if path == "ha/resources.cfg" and is_later and has_both and vmid in self.backup.guests:
+                yield Finding(HARM, vmid, "has inherited its state under HA from another guest")
 
     def _revoked_logins(self):
         if self._is_lost(("user.cfg", "")) and not self.has_history and "user.cfg" in self.words:

@@ -218,5 +218,5 @@ class Comparison:
     def is_later_guest(self, vmid: int) -> bool:
         """Whether a guest did not exist when the plan's content was written."""
         if not self.origin.files or vmid not in self.after.places:
-            return False
+            return vmid in self.context.replaced  # its file may be lost
         return vmid not in self.origin.places or self.is_another_guest(vmid)

@@ -7,10 +7,11 @@ from itertools import combinations
 from typing import Final
 
 from pmxcfs.core.pve import firewalls, references, storages, users, wireguard
-from pmxcfs.core.pve.entries import guests_of
+from pmxcfs.core.pve.entries import guests_of, meaning_of
 from pmxcfs.core.pve.files import (
     HA_RESOURCES,
     HA_RULES,
+    REPLICATION,
     SDN_FABRICS,
     STORAGES,
     TABLE,
@@ -47,6 +48,10 @@ CLUSTER_FIREWALL: Final = b"firewall/cluster.fw"
 
 _Deprived = defaultdict[tuple[int | EntryName, Finding], list[str]]
 """Who would lose each object that the plan changes or removes."""
+
+
+_NAMED_AFTER_GUESTS: Final = (HA_RESOURCES, REPLICATION, USERS)
+"""An entry of these files that names a guest is a setting of that guest alone."""
 
 
 def check_references(trees: Comparison) -> Iterator[Decision]:
@@ -128,10 +133,14 @@ def _of_entry(trees: Comparison, entry: EntryName, deprived: _Deprived) -> Itera
     needs = needs_in(trees.after)
     is_written = entry.path in trees.paths
     old = needs_in(trees.before) if is_written else needs
+    is_changed_setting = entry.path in _NAMED_AFTER_GUESTS and _changes_meaning(trees, entry)
     for need in sorted(needs):
-        if trees.after.provides(need):
-            if need.what == GUEST and need not in old and trees.is_later_guest(int(need.name)):
-                yield Kind.WARNING.of(entry, Finding.MEANT_FOR_ANOTHER, [name_of_need(need)])
+        applies_anew = need.what == GUEST and (need not in old or is_changed_setting)
+        is_provided = trees.after.provides(need)
+        if applies_anew and (is_provided or need in old) and trees.is_later_guest(int(need.name)):
+            yield Kind.WARNING.of(entry, Finding.MEANT_FOR_ANOTHER, [name_of_need(need)])
+        elif is_provided:
+            continue
         elif entry.path == HA_RESOURCES and need.what == GUEST:
             # One such resource makes Proxmox's HA manager fail in every round, for all guests.
             if need not in needs_in(trees.present):
@@ -145,6 +154,11 @@ def _of_entry(trees: Comparison, entry: EntryName, deprived: _Deprived) -> Itera
         elif entry.path != USERS:
             dependant = f"{printable(entry.name)} in {printable(entry.path)}"
             deprived[_definition_of(trees, need), Finding.STILL_NEEDED].append(dependant)
+
+
+def _changes_meaning(trees: Comparison, entry: EntryName) -> bool:
+    old, new = (x.entries(entry.path).get(entry.name, b"") for x in (trees.before, trees.after))
+    return old != new and meaning_of(entry.path, old) != meaning_of(entry.path, new)
 
 
 def _dangled_before(trees: Comparison, entry: EntryName, need: Need, old: set[Need]) -> bool:

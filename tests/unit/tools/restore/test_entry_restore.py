@@ -857,3 +857,15 @@ def test_a_flag_that_proxmox_has_rewritten_without_its_value_is_no_change():
     old = "graphite: g\n\tdisable 1\n\tserver a\n"
     _, plan = restored({"status.cfg": old.replace("disable 1", "disable")}, {"status.cfg": old})
     assert (plan.changes, plan.failures) == ([], [])
+
+
+@pytest.mark.parametrize("later", [another_vm(), None], ids=["present", "lost"])
+def test_a_later_guest_keeps_its_pool_and_its_state_under_ha(later):
+    backup = {VM: vm(), "user.cfg": "pool:a::100::\npool:b::::\n"}
+    backup["ha/resources.cfg"] = "vm: 100\n\tstate stopped\n"
+    present = {VM: later, "user.cfg": "pool:a::::\npool:b::100::\n"}
+    present["ha/resources.cfg"] = "vm: 100\n\tstate started\n"
+    names = ("user.cfg:pool-of:100", "ha/resources.cfg")
+    _, plan = restored(present, backup, *names, tasks={100: ["qmdestroy", "qmcreate"]})
+    assert plan.changes == []
+    assert "meant_for_another" in reasons(plan.failures)
