@@ -2,13 +2,16 @@
 
 from collections.abc import Callable, Sequence
 from collections.abc import Set as AbstractSet
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import Enum, unique
 from typing import Final
 
+from pmxcfs.core.pve import storages
 from pmxcfs.core.pve.answers import Verdicts
+from pmxcfs.core.pve.files import STORAGES
 from pmxcfs.core.pve.guests import Asset, guest_at, is_same_guest
 from pmxcfs.core.pve.needs import Configuration
+from pmxcfs.core.pve.sections import by_name
 from pmxcfs.tools.check.inventory import Inventory
 from pmxcfs.tools.planner.decisions import Decision, Kind, Subject
 from pmxcfs.tools.planner.plan import Files
@@ -158,6 +161,14 @@ class Context:
     inventory_of: Callable[[bytes], Inventory] | None = None
     is_out_of_reach: Callable[[str], bool] = lambda _node: False
     public_key: Callable[[bytes], bytes | None] = lambda _text: None
+
+    def after(self, present: Files, result: Files) -> "Context":
+        """Return the context once a plan is carried out, which may point storages elsewhere."""
+        now, planned = (each.get(STORAGES, b"") for each in (present, result))
+        if not storages.moved(by_name(planned), by_name(now)):
+            return self
+        inventory = self.inventory_of(planned) if self.inventory_of else self.planned
+        return replace(self, inventory=inventory)
 
 
 Ask = Callable[[Files, Files], Context]

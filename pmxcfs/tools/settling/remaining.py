@@ -6,9 +6,6 @@ from functools import cached_property
 from itertools import islice
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from pmxcfs.core.pve import storages
-from pmxcfs.core.pve.files import STORAGES
-from pmxcfs.core.pve.sections import by_name
 from pmxcfs.tools.check import Context
 from pmxcfs.tools.check.present import Damage, Evidence, Harm, PresentTree, Unit
 from pmxcfs.tools.planner.plan import Files
@@ -40,11 +37,7 @@ class Result:
     def __init__(
         self, present: Files, files: Files, context: Context, versions_of: VersionsOf
     ) -> None:
-        now, planned = (each.get(STORAGES, b"") for each in (present, files))
-        if storages.moved(by_name(planned), by_name(now)):
-            inventory = context.inventory_of(planned) if context.inventory_of else context.planned
-            context = replace(context, inventory=inventory)
-        self._context = replace(context, is_single_file=False)
+        self._context = replace(context.after(present, files), is_single_file=False)
         self._versions_of = versions_of
         self._tries_left = max(FILES_MAX // (len(files) + 1), EARLIER_MAX)
         self._repairs: dict[tuple[object, ...], Repair | None] = {}

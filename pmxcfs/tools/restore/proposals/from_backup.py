@@ -58,7 +58,8 @@ def plan_rollback(
     plan.decisions += aftermath.failures
 
     def plan_with(result: Snapshot, further: Selection) -> Plan:
-        later = replace(scene, present=result, selection=further)
+        context = scene.context.after(present.files, result.files)
+        later = replace(scene, present=result, selection=further, context=context)
         later_guests = Guests(later)
         return _settled(later, later_guests, OtherFiles(later, later_guests))
 

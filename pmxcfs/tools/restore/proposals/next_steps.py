@@ -379,9 +379,10 @@ class _StepFinder:
         return set(self._guests.vmids)
 
     def _undo_plan(self, consent: Consent, paths: Sequence[bytes]) -> Plan:
-        observed, context = self._scene.observed, self._scene.context
+        observed = self._scene.observed
         if observed.timeline is None:
             return Plan()
+        context = self._scene.context.after(self._scene.present.files, self._result.files)
         inventory = copy(context.inventory)
         inventory.at_backup = None  # an undo knows no backup
         context = replace(context, inventory=inventory, is_single_file=False)

@@ -533,3 +533,11 @@ def test_an_exact_restore_warns_of_a_newer_snapshot_that_an_accident_took():
     files, plan = restored(present, {VM: vm()}, "100", guests=history, is_exact=True)
     assert (files[VM], plan.failures) == (vm(), [])
     assert "warning: the last change also affected" in said_by(plan)
+
+
+def test_the_next_command_is_planned_with_the_storages_as_the_restore_leaves_them():
+    present = {VM: vm(), "storage.cfg": STORAGES.replace("pool tank", "poolx tank")}
+    facts = {"volumes": [], "offline": ["tank"], "planned": [DISK, SECOND]}
+    history = {100: past(VM, vm(scsi1=SECOND))}
+    _, plan = restored(present, {VM: vm()}, "100", "storage.cfg", guests=history, **facts)
+    assert advised(plan) == [f"undo --before 7 /etc/pve/{VM}"]
