@@ -133,7 +133,7 @@ class Context:
         is_single_file: whether the plan takes its content from a saved copy of one file. The other
             files of ``origin`` are then the present ones, and show no purpose.
         last: the last revision of each file that is missing or empty, by its last path.
-        cut_off: returns what the history shows a guest to have lost to an accident. Like the
+        cut_off: returns what a guest's file has lost to an evident accident. Like the
             content of a lost file's last revision, it may return without a confirmation.
         later_volumes: the volumes that a later revision than the plan's content has named.
         read: returns the errors that Proxmox's parsers find in files; None if they are not asked.

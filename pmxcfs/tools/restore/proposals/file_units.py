@@ -174,7 +174,10 @@ class OtherFiles:
             return False
         is_named = path in self._selection.named or not self._selection.covers(path)
         has_logins = bool(self._backup.get(path, b"").strip())
-        return has_logins and not is_named and not self._scene.has_lost_directory(path)
+        directory = path.rpartition(b"/")[0]
+        is_directory_named = bool(directory) and directory in self._selection.scopes
+        returns_with_directory = is_directory_named and self._scene.has_lost_directory(path)
+        return has_logins and not (is_named or returns_with_directory)
 
     def _is_group_named(self, path: bytes) -> bool:
         """Whether a file belongs to no group, such as SDN, or the operator has named that."""

@@ -117,14 +117,25 @@ class Guests:
         return self._pasts[vmid]
 
     def cut_off(self, vmid: int) -> set[Asset]:
-        """Return what the history shows a guest's file to have lost to an accident."""
+        """Return what a guest's file has lost to an accident."""
         last = self._recorded(vmid)
+        if not last.previous:
+            return self._cut_off_since_backup(vmid)
         versions = [
             *(x.previous for x in reversed(last.earlier)),
             last.previous,
             self.current(vmid),
         ]
         return cut_off_assets(last.path, versions, partial(self._orphans.is_orphaned, last.path))
+
+    def _cut_off_since_backup(self, vmid: int) -> set[Asset]:
+        """As for a lost file, the backup is enough for what no storage lists."""
+        old, now = self.in_backup(vmid) or b"", self.current(vmid)
+        tasks = self._observed.tasks.get(vmid, ())
+        if unlisted_changes(tasks, has_snapshots=bool(guest_of(old).snapshots)):
+            return set()
+        lost = cut_off_assets(self.path_of(vmid), [old, now], lambda _: None)
+        return {x for x in lost if x.kind is not AssetKind.VOLUME or x.name.startswith("/")}
 
     def _recorded(self, vmid: int) -> LastChange:
         return self._observed.guests.get(vmid, _NO_CHANGE)

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from pmxcfs.core.pve.files import LOGIN_SECRETS, SDN_LOCK
 from pmxcfs.core.pve.guests import guest_of
 from pmxcfs.tools.check import Ask, Finding
+from pmxcfs.tools.check.inventory import Inventory
 from pmxcfs.tools.planner.decisions import Decision, Kind, Reason
 from pmxcfs.tools.planner.plan import (
     Consent,
@@ -19,6 +20,7 @@ from pmxcfs.tools.planner.plan import (
     NextStep,
     Plan,
     files_after,
+    node_of,
     places_of,
     unit_at,
 )
@@ -67,7 +69,7 @@ def settle_later_versions(
     context = replace(ask(result, result), origin=latest, is_newer=True)
     context = replace(context, is_out_of_reach=lambda _node: False)
     unlocked = {path: text for path, text in backup.items() if path != SDN_LOCK}
-    is_accepted = partial(_may_be_intended, backup)
+    is_accepted = partial(_may_be_intended, backup, latest, context.inventory)
     plan = Plan(settle(unlocked, units, lambda: Draft(changes(), context), is_accepted).changes)
     for unit in (each for each in units if each.version is None):
         plan.decisions += unit.objections
@@ -103,11 +105,16 @@ def _intact(path: bytes, past: Sequence[_Replaced], latest: bytes | None) -> int
     return last_intact(path, [*(each.text for each in past), *([] if latest is None else [latest])])
 
 
-def _may_be_intended(backup: Files, harm: Decision) -> bool:
+def _may_be_intended(backup: Files, latest: Files, inventory: Inventory, harm: Decision) -> bool:
     """Proxmox VE itself leaves references behind. If they are damage, a later check reports it."""
     if harm.reason is Finding.ASSET_LOST and isinstance(harm.subject, int):
-        assets = guest_of(backup[places_of(backup)[harm.subject]]).assets
-        return {*harm.details} <= {each.name for each in assets if each.slot == "unused"}
+        old = guest_of(backup[places_of(backup)[harm.subject]])
+        path = places_of(latest).get(harm.subject)
+        slots = {"unused"}
+        if path:  # a disk that was switched to another one is not lost
+            added = guest_of(latest[path]).assets - old.assets
+            slots |= {each.slot for each in added if inventory.has(node_of(path), each.name)}
+        return {*harm.details} <= {each.name for each in old.assets if each.slot in slots}
     return harm.reason not in (Finding.REJECTED, Finding.MASKED)
 
 

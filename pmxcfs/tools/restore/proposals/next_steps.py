@@ -208,8 +208,8 @@ class _StepFinder:
         half = self._files.renewed_half(path)
         is_newer = subject == path and past.previous != self._scene.backup.files.get(path)
         undos = self._undos(past) if is_newer and self._scene.is_lost(path) and not half else ()
-        is_stopgap = self._scene.is_wiped and not self._scene.is_lost(path)
-        consents = [*undos, Consent(topic=b"" if is_stopgap else _topic_of(name, half)), _EXACT]
+        topic = b"" if self._scene.is_wiped else _topic_of(name, half)  # one accident took them all
+        consents = [*undos, Consent(topic=topic), _EXACT]
         return _Goal(subject, (name, half) if half else (name,)), iter(consents)
 
     def _undo_of_action(

@@ -28,7 +28,13 @@ from pmxcfs.core.pve.files import (
     owner_of,
 )
 from pmxcfs.core.pve.guest_keys import keys_in
-from pmxcfs.core.pve.guests import AssetKind, guest_of, lock_of, without_backup_lock
+from pmxcfs.core.pve.guests import (
+    AssetKind,
+    differ_only_plainly,
+    guest_of,
+    lock_of,
+    without_backup_lock,
+)
 from pmxcfs.core.pve.needs import USERS
 from pmxcfs.core.pve.sections import by_name, sections_of
 from pmxcfs.core.terminal.output import printable
@@ -96,6 +102,19 @@ class Report:
                 return decision._replace(reason=Finding.MEANT_FOR_ANOTHER)
         return decision
 
+    def _rests_on_backup_alone(self, unit: Unit) -> bool:
+        """Whether a unit, or a part that no storage lists, is lost, and the history lacks it."""
+        if unit.substitute is not None or self._past(unit).previous:
+            return False
+        if self._scene.is_lost(unit.path):
+            return True
+        vmid = unit.subject
+        if not isinstance(vmid, int) or differ_only_plainly(
+            self._guests.current(vmid), unit.wanted or b""
+        ):
+            return False
+        return bool(self._guests.cut_off(vmid))
+
     def _of_unit(self, unit: Unit) -> Iterator[Decision]:
         scene = self._scene
         is_lost = scene.is_lost(unit.path)
@@ -118,7 +137,7 @@ class Report:
                 yield Kind.NOTE.of(
                     each.subject, each.reason, each.details, **dict(each.facts), not_used="backup"
                 )
-        elif is_lost and unit.substitute is None and not self._past(unit).previous:
+        elif self._rests_on_backup_alone(unit):
             subject = unit.subject if isinstance(unit.subject, int) else unit.path
             yield Kind.UNCHECKED.of(subject, Reason.FROM_BACKUP_ONLY)
         elif unit.subject == unit.path and self._replaces_what_may_be_in_use(unit):

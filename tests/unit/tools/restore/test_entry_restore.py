@@ -189,11 +189,6 @@ def test_no_user_returns_without_its_second_factor(options):
     )
 
 
-def test_all_logins_return_after_the_loss_of_all_files():
-    files, plan = restored({"storage.cfg": None}, LOGINS)
-    assert (LOGINS.items() <= files.items(), plan.failures) == (True, [])
-
-
 def test_a_rotated_key_and_a_newer_job_stay():
     job = "0 2 * * * root vzdump --all 1\n"
     backup = {"certs/app.key": "old", "vzdump.cron": job}
@@ -869,3 +864,12 @@ def test_a_later_guest_keeps_its_pool_and_its_state_under_ha(later):
     _, plan = restored(present, backup, *names, tasks={100: ["qmdestroy", "qmcreate"]})
     assert plan.changes == []
     assert "meant_for_another" in reasons(plan.failures)
+
+
+def test_after_a_wipe_without_a_history_logins_only_return_with_the_next_command():
+    backup = LOGINS | {"pve-www.key": "old"}
+    files, plan = restored({"storage.cfg": None, "pve-www.key": "new"}, backup)
+    assert not files.keys() & {"user.cfg", "priv/shadow.cfg", "priv/token.cfg"}
+    [command] = advised(plan)
+    files, plan = restored(files, backup, *command.split()[2:])
+    assert (files.items() >= backup.items(), plan.failures) == (True, [])

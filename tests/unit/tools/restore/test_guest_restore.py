@@ -158,8 +158,8 @@ def test_a_truncated_guest_does_not_get_a_reused_volume_in_its_old_slot():
 
 def test_a_snapshot_that_is_cut_off_before_its_time_is_not_taken_for_another():
     whole = vm(sections=SNAPSHOT)
-    _, plan = restored({VM: whole.removesuffix("snaptime: 1\n")}, {VM: whole}, volumes=[DISK])
-    assert advised(plan) == ["restore --exact --dry-run B 100"]
+    files, plan = restored({VM: whole.removesuffix("snaptime: 1\n")}, {VM: whole}, volumes=[DISK])
+    assert (files[VM], plan.failures) == (whole, [])
 
 
 def test_a_newer_guest_that_was_removed_with_its_volume_does_not_return():
@@ -541,3 +541,12 @@ def test_the_next_command_is_planned_with_the_storages_as_the_restore_leaves_the
     history = {100: past(VM, vm(scsi1=SECOND))}
     _, plan = restored(present, {VM: vm()}, "100", "storage.cfg", guests=history, **facts)
     assert advised(plan) == [f"undo --before 7 /etc/pve/{VM}"]
+
+
+@pytest.mark.parametrize(("tasks", "returns"), [([], True), (["qmdelsnapshot"], False)])
+def test_without_a_history_an_overwritten_guest_returns_like_a_lost_one(tasks, returns):
+    whole = vm(virtio8="/dev/disk/by-id/a", sections=SNAPSHOT)
+    facts = {"volumes": [DISK], "tasks": {100: tasks}}
+    files, plan = restored({VM: "onboot: 1\n"}, {VM: whole}, "100", **facts)
+    assert (files[VM] == whole, not plan.failures) == (returns, returns)
+    assert ("the only known version" in said_by(plan)) == returns

@@ -122,3 +122,11 @@ def test_a_second_restore_takes_the_same_changes_as_the_first():
     first = {OLD: b"a", NEW: b"b"}
     edits = [(NEW, b"b"), (OLD, b"since the first restore")]
     assert rolled({OLD: b"a"}, *edits, present=dict(edits), earlier_end=1)[0] == first
+
+
+def test_a_disk_that_was_switched_to_another_one_is_rolled_forward():
+    path, copy = b"nodes/a/qemu-server/100.conf", "tank:vm-100-disk-9"
+    backup = {path: vm().encode(), b"storage.cfg": STORAGES.encode()}
+    switched = vm(scsi0=copy).encode()
+    files, plan = rolled(backup, (path, switched), volumes=[DISK, copy])
+    assert (files[path], plan.failures) == (switched, [])
