@@ -63,7 +63,7 @@ def last_intact(
 
 
 def begins_anew(timeline: Timeline, changes: Sequence[Transition], at: int) -> bool:
-    """Whether a change creates a file, or fills one whose only entry was deleted some time before.
+    """Whether a change creates a file, or fills one whose only entry was deleted.
 
     What it writes is then no remnant of the earlier revisions.
     """
@@ -72,7 +72,8 @@ def begins_anew(timeline: Timeline, changes: Sequence[Transition], at: int) -> b
         return True
     if not at or change.before != EMPTY or not has_entries(change.path) or change.path == USERS:
         return False
-    return changes[at - 1].action != change.action and bool(timeline.text_of(change.after))
+    deleted = entries_of(change.path, timeline.text_of(changes[at - 1].before))
+    return len(deleted) == 1 and bool(entries_of(change.path, timeline.text_of(change.after)))
 
 
 def cut_off_assets(path: bytes, versions: Sequence[bytes], is_orphaned: IsOrphaned) -> set[Asset]:

@@ -328,7 +328,8 @@ def test_while_a_storage_is_offline_only_an_evident_accident_brings_its_disk_bac
 
 def test_an_entry_that_has_followed_the_only_other_one_is_no_remnant(node):
     path = b"jobs.cfg"
-    by_proxmox(node, b"vzdump: a\n\tall 1\n", b"", b"vzdump: b\n\tall 1\n", path=path)
+    for text in (b"vzdump: a\n\tall 1\n", b"", b"vzdump: b\n\tall 1\n"):
+        node.save(path, text)
     node.pause()
     node.do(Delete(path))
     status, said = node.run("undo --yes jobs.cfg")
