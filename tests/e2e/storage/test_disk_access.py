@@ -33,7 +33,7 @@ mkdir -p priv/lock/a nodes/node1/lxc nodes/node2/lxc
 touch priv/lock/a
 echo 'hostname: a' >new && sync new . && mv new nodes/node1/lxc/100.conf
 ! touch nodes/node2/lxc/100.conf
-head -c 1000000 /dev/urandom >large
+head -c 1000000 /dev/urandom | dd of=large bs=32K iflag=fullblock status=none
 echo 1 >.debug; mkdir "$(printf 'a\\001\\377')"; echo 0 >.debug
 cat .members .version .vmlist .clusterlog .rrd; ls -lR; df .
 bash -c 'exec -a "pvedaemon worker" mkdir from-the-web'
