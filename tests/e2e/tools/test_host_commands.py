@@ -43,6 +43,7 @@ def refusal(cook, node, command):
 
 
 def test_a_rename_is_undone_and_resumed_and_its_backup_restored_under_another_name(alone):
+    alone.run("node1", "rm /etc/pve/ha/rules.cfg")  # it names a missing resource, which is damage
     before = alone.run("node1", CONTENT)
     alone.run("node1", f"pmxcfs-ctl {RENAME} --dry-run")
     assert alone.run("node1", CONTENT) == before
@@ -68,7 +69,8 @@ def test_a_rename_is_undone_and_resumed_and_its_backup_restored_under_another_na
     alone.run("node1", f"{WIPE}; hostname spare; echo 10.97.0.1 spare >>/etc/hosts")
     armed = "/run/watchdog-mux.active"
     assert "HA is armed" in refusal(alone, "node1", f"mkdir {armed}; {RESTORE}")
-    alone.run("node1", f"rmdir {armed}; {RESTORE}")
+    assert "knows no address of node1" in refusal(alone, "node1", f"rmdir {armed}; {RESTORE}")
+    alone.run("node1", "echo y | pmxcfs-ctl restore backup.tar.gz")
     restored = alone.run("node1", CONTENT)
     assert {*restored.splitlines()} == {*moved.replace(b"node1", b"spare").splitlines()}
 
