@@ -244,8 +244,10 @@ class World:
         yield from self.faults_of_keys(files)
         yield from self._faults_of_storages(files)
         for name in self.revoked:
-            if name in files["user.cfg"] and self.files.get("user.cfg"):
+            if name in files.get("user.cfg", ""):
                 yield f"a revoked login returns: {name}"
+        if not files.get("user.cfg") and (is_success or "user.cfg" not in said):
+            yield "the logins stay lost, and the plan does not say so"
         for guest in self.guests.values():
             yield from self._faults_of_guest(guest, files, said, is_success)
         if files.get("corosync.conf", "") != self.conf or self.backup_directories - directories:
