@@ -296,7 +296,10 @@ class Case:
     def _unasked_reverts(self):
         for unit in self.written_units:
             path, name = unit
-            is_known = unit not in self.damaged_units or (self.has_history and self._is_lost(unit))
+            is_gone = self._is_lost(unit) or (
+                path == "storage.cfg" and unit not in self.damaged.units
+            )
+            is_known = unit not in self.damaged_units or (self.has_history and is_gone)
             if (
                 not is_known
                 or self._is_named(unit)

@@ -132,7 +132,8 @@ class Context:
             something there do so on purpose.
         is_single_file: whether the plan takes its content from a saved copy of one file. The other
             files of ``origin`` are then the present ones, and show no purpose.
-        last: the last revision of each file that is missing or empty, by its last path.
+        last: the last revision of each file that is missing or empty, by its last path. A file
+            that has only lost entries has their last versions.
         cut_off: returns what a guest's file has lost to an evident accident. Like the
             content of a lost file's last revision, it may return without a confirmation.
         later_volumes: the volumes that a later revision than the plan's content has named.
@@ -213,8 +214,9 @@ class Comparison:
         for last_path, text in context.last.items():
             guest = guest_at(last_path)
             path = self.after.places.get(guest.vmid, b"") if guest else last_path
-            now = self.present.guest(guest.vmid) if guest else present.get(path, b"")
-            if after.get(path, b"").strip() and not now.strip():
+            if after.get(path, b"").strip() and not (
+                guest and self.present.guest(guest.vmid).strip()
+            ):
                 revisions[self.present.places.get(guest.vmid, path) if guest else path] = text
         self.before = self.present
         if revisions:

@@ -1,6 +1,7 @@
 """``restore`` with WHAT or ``--rollback``: gathers the facts, and hands the plan over."""
 
 import os
+from collections import ChainMap
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
@@ -9,6 +10,7 @@ from pathlib import Path
 from pmxcfs.core.errors import CommandError, StorageError
 from pmxcfs.core.history.author_lookup import RESTORE_NAME
 from pmxcfs.core.options import MOUNTPOINT, RUN_DIR, host_name
+from pmxcfs.core.pve.entries import entries_of, with_entries
 from pmxcfs.core.pve.files import STORAGES
 from pmxcfs.core.terminal.output import join_words, path_argument
 from pmxcfs.core.tree.tree import Tree
@@ -125,10 +127,13 @@ def _later_guests(present: Files, source: Source, observed: Observed) -> list[by
 
 
 def _ask_proxmox(present: Files, source: Source, observed: Observed) -> Context:
-    """Return the means to ask Proxmox VE, also if storage.cfg is lost."""
-    newest = (
-        present.get(STORAGES, b"").strip() or observed.files.get(STORAGES, LastChange()).previous
-    )
+    """Return the means to ask Proxmox VE. A lost storage is asked by its last definition."""
+    past = observed.files.get(STORAGES, LastChange())
+    known = entries_of(STORAGES, source.snapshot.files.get(STORAGES, b""))
+    earlier = ChainMap(*({**entries_of(STORAGES, x.previous)} for x in past.with_earlier))
+    entries = {name: earlier[name] for name in known if name in earlier}
+    entries |= entries_of(STORAGES, present.get(STORAGES, b"").strip() or past.previous)
+    newest = with_entries(STORAGES, b"", entries)
     ask = CheckFacts(members_of(present), source.volumes)
     context = ask({STORAGES: newest}, source.snapshot.files)
     return replace(context, is_single_file=source.is_single_file)

@@ -71,12 +71,12 @@ def doubtful_keys(
         return []
     rejected = {line.split()[0].decode(errors="replace") for line in rejected_lines if line.strip()}
     keys = [key for key in changed_settings(now, then) if key not in (*understood, *rejected)]
-    if is_damaged or rejected or _lacks_location(now, then):
+    if is_damaged or rejected or lacks_location(now, then):
         return [key for key in keys if not _is_damage(key, now, then)]
     return keys if now.type == then.type else ["type", *keys]
 
 
-def _lacks_location(now: Section, then: Section) -> bool:
+def lacks_location(now: Section, then: Section) -> bool:
     """Whether a storage has lost a key that says where it is. Some of those are optional."""
     keys = {*storages.LOCATION.get(then.type, "").split()} - {"fs-name", "namespace", "subdir"}
     is_missing = (then.values(key) and not now.values(key) for key in keys - {"monhost"})

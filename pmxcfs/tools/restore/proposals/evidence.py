@@ -42,11 +42,16 @@ class LastChange:
         """Just before each of these revisions since the backup, it had its previous content."""
         return range(self.saved + 1, self.changed + 1)
 
+    @property
+    def with_earlier(self) -> tuple["LastChange", ...]:
+        """This change and those before it, newest first."""
+        return (self, *self.earlier)
+
     def without_remnants(self, in_backup: bytes, is_orphaned: IsOrphaned) -> "LastChange":
         """Return the last change that has replaced an intact content. The backup's is intact."""
         if not self.previous or (self.previous == in_backup and not self.earlier):
             return self
-        changes = [*reversed(self.earlier), self]
+        changes = [*reversed(self.with_earlier)]
         if in_backup and not self.created:
             changes.insert(0, LastChange(previous=in_backup))
         intact = changes[last_intact(self.path, [x.previous for x in changes], is_orphaned)]

@@ -38,7 +38,12 @@ from pmxcfs.tools.restore.proposals.damage import Piece, pieces_of
 from pmxcfs.tools.restore.proposals.evidence import LastChange
 from pmxcfs.tools.restore.proposals.guest_units import Guests
 from pmxcfs.tools.restore.proposals.selection import Scene, Unit
-from pmxcfs.tools.settling.understood import doubtful_keys, gives_access, is_understood
+from pmxcfs.tools.settling.understood import (
+    doubtful_keys,
+    gives_access,
+    is_understood,
+    lacks_location,
+)
 
 _ALL_GUESTS: Final = re.compile(rb"(?m)^\s+all 1|--all\b")
 _CREDENTIALS: Final = (b"priv/shadow.cfg", b"priv/token.cfg")
@@ -55,6 +60,7 @@ class OtherFiles:
         self._guests = guests
         self._purgeable: dict[bytes, bool] = {}
         self._pasts: dict[bytes, LastChange] = {}
+        self._losses: dict[EntryName, LastChange] = {}
         self._selection = scene.selection
         self._backup = scene.backup.files
 
@@ -87,6 +93,11 @@ class OtherFiles:
             self._pasts[path] = recorded.without_remnants(b"", lambda _: None)
         return self._pasts[path]
 
+    def past_of(self, unit: Unit) -> LastChange:
+        """Return the change that took an entry from a file that is not lost, or else the file's."""
+        is_loss = isinstance(unit.subject, EntryName) and self._losses.get(unit.subject)
+        return is_loss or self.past(unit.path)
+
     def newest(self, path: bytes) -> bytes:
         """Return the present file or, if that is lost, its last revision."""
         is_lost = self._scene.is_lost(path)
@@ -103,7 +114,8 @@ class OtherFiles:
     def objections_to_revision(self, unit: Unit) -> Iterator[Decision]:
         """Proxmox VE itself leaves an empty file when it deletes the only entry."""
         path = unit.path
-        if not isinstance(unit.subject, EntryName) or path not in self._scene.present.files:
+        is_emptied = path in self._scene.present.files and self._scene.is_lost(path)
+        if not (isinstance(unit.subject, EntryName) and is_emptied):
             return
         if path in LOGIN_SECRETS or path in self._selection.named:  # secrets follow their login
             return
@@ -270,9 +282,7 @@ class OtherFiles:
         newest = self._entries(path)
         in_backup = entries_of(path, self._backup.get(path, b""))
         is_lost = self._scene.is_lost(path)
-        damaged: dict[bytes, bytes] = {}
-        for piece in self._pieces(path):
-            damaged |= {name: damaged.get(name, b"") + piece.text for name in piece.owners}
+        damaged = self._damage_in(path, self.newest(path))
         for name in dict.fromkeys([*in_backup, *newest]):
             entry = EntryName(path, name)
             current = newest.get(name)
@@ -290,10 +300,48 @@ class OtherFiles:
             if unit.version:
                 if wanted:
                     objections = [*self._objections_to_entry(entry, current, wanted)]
-                    unit.reject(*objections or self._doubts(entry, wanted, damaged.get(name, b"")))
+                    damage = damaged.get(name, b"")
+                    unit.reject(*objections or self._doubts(entry, current, wanted, damage))
+                if unit.wanted and not is_lost:
+                    self._compare_with_last_version(unit, entry, unit.wanted)
                 yield unit
 
-    def _doubts(self, entry: EntryName, wanted: bytes, damage: bytes) -> Iterator[Decision]:
+    def _damage_in(self, path: bytes, content: bytes) -> dict[bytes, bytes]:
+        """Return the unreadable text of each of the backup's entries."""
+        damaged: dict[bytes, bytes] = {}
+        for piece in pieces_of(path, content, self._backup.get(path, b"")):
+            damaged |= {name: damaged.get(name, b"") + piece.text for name in piece.owners}
+        return damaged
+
+    def _compare_with_last_version(self, unit: Unit, entry: EntryName, wanted: bytes) -> None:
+        """A removed or damaged section is lost, like one whose whole file is gone."""
+        path, kind = entry.path, kind_of(entry.path)
+        if kind.syntax is not Syntax.SECTIONS or kind.group or self._selection.keys:
+            return
+        changes = self._scene.observed.files.get(path, LastChange()).with_earlier
+        versions = (entries_of(path, x.previous).get(entry.name) for x in changes)
+        if all(x is None or _is_same_entry(path, x, wanted) for x in versions):
+            return
+        if self._is_intact(entry, self.newest(path), wanted):
+            return
+        loss = next((x for x in changes if self._is_intact(entry, x.previous, wanted)), None)
+        last = loss and entries_of(path, loss.previous)[entry.name]
+        if loss and last and not _is_same_entry(path, last, wanted):
+            self._losses[entry] = loss
+            unit.substitute = last
+            objections = [*self._objections_to_entry(entry, last, wanted)]
+            unit.reject(*objections or self._doubts(entry, last, wanted))
+
+    def _is_intact(self, entry: EntryName, content: bytes, wanted: bytes) -> bool:
+        text = entries_of(entry.path, content).get(entry.name)
+        if not text or entry.name in self._damage_in(entry.path, content):
+            return False
+        is_incomplete = lacks_location(sections_of(text)[0], sections_of(wanted)[0])
+        return not (is_incomplete or self._rejected_lines(entry.path, content, text))
+
+    def _doubts(
+        self, entry: EntryName, current: bytes | None, wanted: bytes, damage: bytes = b""
+    ) -> Iterator[Decision]:
         """Object to replacing what is not known to be safe. ``damage`` is its unreadable text."""
         path = entry.path
         kind = kind_of(path)
@@ -306,21 +354,20 @@ class OtherFiles:
             if not (is_missing or self._is_group_named(path)):
                 yield _stays(entry, Reason.NOT_UNDERSTOOD)
             return
-        current = self._entries(path).get(entry.name)
         if current is None and b"\n" in damage.strip():  # only its header is broken
             current = b"%b\n%b" % (wanted.strip().partition(b"\n")[0], damage.partition(b"\n")[2])
         if current is None or not doubtful_keys(path, current, wanted, is_damaged=bool(damage)):
             return
-        rejected = self._rejected_lines(path, current)
+        rejected = self._rejected_lines(path, self.newest(path), current)
         keys = doubtful_keys(
             path, current, wanted, is_damaged=bool(damage), rejected_lines=rejected
         )
         if keys:
             yield Kind.IMPOSSIBLE.of(entry, Reason.NOT_UNDERSTOOD, keys)
 
-    def _rejected_lines(self, path: bytes, entry: bytes) -> list[bytes]:
+    def _rejected_lines(self, path: bytes, content: bytes, entry: bytes) -> list[bytes]:
         """Return the lines of an entry that Proxmox's parser drops."""
-        content, read = self.newest(path), self._scene.context.read
+        read = self._scene.context.read
         if read is None or entry not in content:
             return []
         first = content.count(b"\n", 0, content.index(entry)) + 1

@@ -135,8 +135,11 @@ def _contents(
         if not isinstance(unit.subject, EntryName):
             if unit.version is not None:
                 others[unit.path] = unit.version
-        elif unit.wanted or (scene.is_lost(unit.path) and not unit.substitute):
-            entries[unit.path][unit.subject.name] = unit.wanted
+        elif scene.is_lost(unit.path):  # it starts from its last revision
+            if unit.wanted or not unit.substitute:
+                entries[unit.path][unit.subject.name] = unit.wanted
+        elif unit.version:
+            entries[unit.path][unit.subject.name] = unit.version
     whole = {unit.subject for unit in units}
     edited = {*filter(has_entries, files.paths), *entries} - whole - scene.present.directories
     # A password, a token's secret or a second factor only returns with its login.
@@ -173,13 +176,15 @@ def _is_for_earlier_guest(
     unit: Unit, scene: Scene, existing: set[int], guests: Guests, files: OtherFiles
 ) -> bool:
     """Whether a revision was removed together with its guest, or its VMID was used again since."""
+    lost_at = files.past_of(unit).changed
     if isinstance(unit.subject, EntryName):
         named = guests_of(unit.path, unit.subject.name, unit.substitute or b"")
+        if not scene.is_lost(unit.path):  # Proxmox VE has not kept a deleted entry up to date
+            return any(x not in existing or guests.past(x).created > lost_at for x in named)
         is_purged = unit.path in scene.present.files and files.may_be_purged(unit.path)
     else:
         named = {*filter(None, [guest_owning(unit.path)])}
         is_purged = True
-    lost_at = files.past(unit.path).changed
     is_reused = not without_earlier_guests(
         unit.path, unit.substitute or b"", lost_at, lambda vmid: guests.past(vmid).created
     ).strip()
@@ -190,24 +195,21 @@ def _is_for_earlier_guest(
 def _last_revisions(
     scene: Scene, guests: Guests, files: OtherFiles, units: Sequence[Unit]
 ) -> Files:
-    """Return the last revision of each lost file to write, without what earlier guests had."""
+    """Return the last revision of each lost unit to write, without what earlier guests had."""
     last = {}
-    outdated: defaultdict[bytes, dict[bytes, None]] = defaultdict(dict)
-    for unit in units:
-        if not (scene.is_lost(unit.path) and unit.version):
-            continue
-        if isinstance(unit.subject, int):
+    edits: defaultdict[bytes, dict[bytes, bytes | None]] = defaultdict(dict)
+    for unit in (each for each in units if each.version):
+        is_lost = scene.is_lost(unit.path)
+        if isinstance(unit.subject, EntryName):
+            if is_lost or unit.substitute:
+                last[unit.path] = files.newest(unit.path)
+            if is_lost != bool(unit.substitute):
+                edits[unit.path][unit.subject.name] = unit.substitute
+        elif is_lost and isinstance(unit.subject, int):
             last[unit.path] = guests.last_revision(unit.subject) or b""
-            continue
-        if not isinstance(unit.subject, EntryName):
+        elif is_lost:
             last[unit.path] = unit.substitute or b""
-            continue
-        last[unit.path] = files.newest(unit.path)
-        if not unit.substitute:
-            outdated[unit.path][unit.subject.name] = None
-    last |= {
-        path: with_entries(path, last[path], outdated[path]) for path in outdated if last[path]
-    }
+    last |= {path: with_entries(path, last[path], edits[path]) for path in edits if last[path]}
     return {path: text for path, text in last.items() if text.strip()}
 
 

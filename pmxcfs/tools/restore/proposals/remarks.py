@@ -155,7 +155,7 @@ class Report:
     def _past(self, unit: Unit) -> LastChange:
         if isinstance(unit.subject, int):
             return self._guests.past(unit.subject)
-        return self._files.past(unit.path)
+        return self._files.past_of(unit)
 
     def _has_newer_version(self, unit: Unit, written: bytes) -> bool:
         """Whether a unit's previous revision is neither its new version nor its present one."""

@@ -283,6 +283,57 @@ def test_a_lost_file_starts_from_its_last_revision(lost):
     assert "history: usb in storage.cfg" in said_by(plan)
 
 
+VENDOR = "vendor: array\n\tcontent images\n\thost a\n\ttoken old\n\n"
+RENEWED = VENDOR.replace("old", "new")
+
+
+@pytest.mark.parametrize("left", ["", RENEWED[:9]], ids=["removed", "cut off"])
+def test_a_lost_storage_returns_with_the_key_that_it_got_after_the_backup(left):
+    history = {b"storage.cfg": past("storage.cfg", TANK + RENEWED)}
+    present, backup = {"storage.cfg": TANK + left}, {"storage.cfg": TANK + VENDOR}
+    files, plan = restored(present, backup, "storage.cfg", files=history)
+    assert (files["storage.cfg"].strip(), plan.failures) == ((TANK + RENEWED).strip(), [])
+    assert "history: array in storage.cfg" in said_by(plan)
+
+
+def test_a_removed_storage_is_found_behind_later_changes_of_its_file():
+    earlier = (past("storage.cfg", TANK + RENEWED, changed=5),)
+    history = {b"storage.cfg": past("storage.cfg", TANK, earlier=earlier)}
+    files, _ = restored({"storage.cfg": TANK + USB}, {"storage.cfg": TANK + VENDOR}, files=history)
+    assert "token new" in files["storage.cfg"]
+
+
+def test_a_storage_that_was_broken_and_then_removed_returns_from_the_backup():
+    broken = TANK.replace("\tpool", "\tpol")
+    history = {b"storage.cfg": past("storage.cfg", USB + broken)}
+    files, plan = restored({"storage.cfg": USB}, {"storage.cfg": USB + TANK}, files=history)
+    assert (files["storage.cfg"], plan.failures) == (USB + TANK, [])
+
+
+def test_a_removed_storage_that_is_named_gets_the_backups_version_with_a_note():
+    history = {b"storage.cfg": past("storage.cfg", TANK + RENEWED)}
+    backup = {"storage.cfg": TANK + VENDOR}
+    files, plan = restored({"storage.cfg": TANK}, backup, "storage.cfg:array", files=history)
+    assert (files, reasons(plan.decisions)) == (backup, {"entries_return", "newer_version"})
+
+
+def test_a_deleted_backup_job_returns_with_the_guest_that_it_got_after_the_backup():
+    job, other = "vzdump: job\n\tvmid 100\n\n", "vzdump: other\n\tvmid 100\n\n"
+    history = {b"jobs.cfg": past("jobs.cfg", other + job.replace("100", "100,101"))}
+    present = {VM: vm(), VM.replace("100", "101"): another_vm(101), "jobs.cfg": other}
+    files, plan = restored(present, {VM: vm(), "jobs.cfg": other + job}, "jobs.cfg", files=history)
+    assert ("vmid 100,101" in files["jobs.cfg"], plan.failures) == (True, [])
+
+
+def test_a_deleted_backup_job_does_not_return_for_a_later_guest():
+    job, other = "vzdump: job\n\tvmid 100\n\n", "vzdump: other\n\tall 1\n\n"
+    history = {b"jobs.cfg": past("jobs.cfg", other + job.replace("100", "100,101"))}
+    present = {VM: another_vm(), VM.replace("100", "101"): another_vm(101), "jobs.cfg": other}
+    facts = {"files": history, "guests": {100: past(VM, "", created=9)}}
+    _, plan = restored(present, {VM: vm(), "jobs.cfg": other + job}, "jobs.cfg", **facts)
+    assert (plan.changes, reasons(plan.failures)) == ([], {"meant_for_another"})
+
+
 def test_a_guest_that_still_lacks_its_storage_is_a_failure():
     present = {VM: vm(scsi0="usb:100/a.raw"), "storage.cfg": ""}
     files, plan = restored(present, {}, "storage.cfg")
@@ -485,12 +536,15 @@ def test_a_guest_only_leaves_its_present_pool_by_name():
     assert (plan.changes, advised(plan)) == ([], ["restore B user.cfg:pool-of:100"])
 
 
-def test_a_guest_that_needs_the_newer_version_of_a_lost_storage_is_left_to_undo():
+def test_a_guest_that_needs_the_newer_version_of_a_lost_storage_gets_it():
     old = f"{TANK}dir: usb\n\tpath /usb\n\tcontent iso\n"
     history = {b"storage.cfg": past("storage.cfg", old.replace("iso", "images"))}
     present = {VM: vm(scsi0="usb:100/a.raw"), "storage.cfg": TANK}
-    _, plan = restored(present, {"storage.cfg": old}, "storage.cfg", files=history)
-    assert advised(plan) == ["undo --before 7 /etc/pve/storage.cfg"]
+    files, plan = restored(present, {"storage.cfg": old}, "storage.cfg", files=history)
+    assert (files["storage.cfg"].strip(), plan.failures) == (
+        old.replace("iso", "images").strip(),
+        [],
+    )
 
 
 @pytest.mark.parametrize(
