@@ -125,7 +125,7 @@ def reveal(found: Examination, node: bytes | None) -> bool:
             found.rejected_entries.append(RejectedEntry(entry, reason))
     if moved:
         found.corrections.append(
-            f"{plural(moved, 'file')} that the mount's links would hide: moved to "
+            f"{plural(moved, 'file')} outside nodes/, such as in qemu-server/ or lxc/: moved to "
             f"nodes/{printable(node)}"
         )
     return True

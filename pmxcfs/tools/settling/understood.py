@@ -9,13 +9,22 @@ from collections.abc import Collection
 
 from pmxcfs.core.pve import storages, users
 from pmxcfs.core.pve.entries import entries_of, has_entries, meaning_of, with_entries
-from pmxcfs.core.pve.files import Syntax, kind_of
+from pmxcfs.core.pve.files import REPLICATION, Role, Syntax, kind_of
+from pmxcfs.core.pve.needs import DEFINED_IN
 from pmxcfs.core.pve.sections import Section, changed_settings, sections_of
 
 
 def is_understood(path: bytes) -> bool:
     """Whether a whole file may go back unasked."""
     return kind_of(path).reverts == "*"
+
+
+def is_judged_by_entry(path: bytes) -> bool:
+    """Whether some entries of a file may go back unasked, if only those that are missing."""
+    kind = kind_of(path)
+    is_plain = kind.syntax is Syntax.SECTIONS and kind.role is Role.SETTING and not kind.group
+    is_sensitive = path in (REPLICATION, DEFINED_IN["realm"])
+    return has_entries(path) and bool(kind.reverts or (is_plain and not is_sensitive))
 
 
 def gives_access(name: bytes, present: bytes | None, wanted: bytes) -> bool:
@@ -27,7 +36,7 @@ def gives_access(name: bytes, present: bytes | None, wanted: bytes) -> bool:
 def with_understood_entries(path: bytes, present: bytes, older: bytes) -> bytes:
     """Return a file with those entries of an older version that may go back unasked."""
     kind = kind_of(path)
-    if not (kind.reverts and has_entries(path)):
+    if not is_judged_by_entry(path):
         return present
     entries = entries_of(path, present)
 

@@ -25,7 +25,12 @@ from pmxcfs.tools.planner.plan import FileChange, places_of
 from pmxcfs.tools.planner.replicas import replica_objection
 from pmxcfs.tools.planner.undo_reasons import UndoReason
 from pmxcfs.tools.settling.substitutes import EARLIER_MAX, begins_anew, last_intact
-from pmxcfs.tools.settling.understood import doubtful_keys, is_understood, with_understood_entries
+from pmxcfs.tools.settling.understood import (
+    doubtful_keys,
+    is_judged_by_entry,
+    is_understood,
+    with_understood_entries,
+)
 from pmxcfs.tools.timeline.recorded import ABSENT, DIRECTORY, BeforeRevision, ToRevision, Transition
 from pmxcfs.tools.undo.proposals.differences import Difference, Facts, GuestPast, Request
 
@@ -210,10 +215,12 @@ def _parts_not_understood(difference: Difference) -> list[str] | None:
     is_replaced = exists and isinstance(difference.goal.state, bytes)
     if not is_replaced or kind.role is not Role.SETTING or is_understood(path):
         return None
-    if not kind.reverts:
+    if not is_judged_by_entry(path):
         return []
     present, wanted = (entries_of(path, text) for text in (now, old or b""))
     names = [x for x in present if x in wanted and doubtful_keys(path, present[x], wanted[x])]
+    if not kind.reverts:  # nor is it known to be safe to remove a newer entry
+        names += present.keys() - wanted.keys()
     return sorted(map(printable, names)) or None
 
 

@@ -494,6 +494,17 @@ def test_a_period_only_reverts_what_is_not_understood_if_that_is_named(node, pat
     assert (node.run(command)[0], node.files()[path]) == (0, old)
 
 
+@pytest.mark.parametrize("later", [b"a", b"b"], ids=["alone", "beside a changed entry"])
+def test_a_period_brings_a_removed_entry_of_any_plain_file_back_as_restore_does(node, later):
+    path, entry = b"ha/groups.cfg", b"group: %b\n\tnodes %b\n\n"
+    node.save(path, entry % (b"kept", b"a") + entry % (b"gone", b"a"))
+    moment = node.pause()
+    node.save(path, entry % (b"kept", later))
+    status, _ = node.run(f"undo --yes --since @{moment / 1000}")
+    expected = entry % (b"kept", later) + entry % (b"gone", b"a")
+    assert (status, node.files()[path].strip()) == (later != b"a", expected.strip())
+
+
 def test_the_undo_of_a_removal_offers_the_revision_before_an_overwrite(node):
     by_proxmox(node, WITH_DISK)
     node.pause()
