@@ -307,7 +307,10 @@ class Case:
             ):
                 continue
             if unit not in self.truth.units:
-                if path in (facts.UNKNOWN_FILE, "priv/authorized_keys"):
+                # Only a history shows that a file was removed before its directory.
+                is_wiped = self.recording["accident"]["name"] == "wiped /etc/pve"
+                is_hidden = path == facts.UNKNOWN_FILE and is_wiped and not self.has_history
+                if path in (facts.UNKNOWN_FILE, "priv/authorized_keys") and not is_hidden:
                     yield Finding(HARM, path, "was removed on purpose, and is back unasked")
             elif path == "storage.cfg" and unit in self.repaired.units:
                 keys = facts.changed_keys(unit, self.truth.units[unit], self.repaired.units[unit])

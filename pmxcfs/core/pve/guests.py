@@ -20,6 +20,7 @@ from pmxcfs.core.tree.guests import parse_guest_path
 _MAC: Final = re.compile(r"=((?:\w\w:){5}\w\w)")
 _HOST_PATH: Final = re.compile(r"(?:^|[\s,]|[a-z]=)/(?!dev/u?random)[a-z]")
 _FILE_ON_STORAGE: Final = re.compile(r"[\w.-]+:(?:iso|snippets)/[^,]+")
+_DEVICE: Final = re.compile(r"/|[\w.-]+:(\d+\.\d+\.\d+\.|lun\d)")
 _UID: Final = re.compile(r"[a-z2-7]{20}")
 _HAS_UID: Final = re.compile(rb"uid=(?<!uuid=)")
 _PLAIN_SETTING: Final = re.compile(
@@ -304,6 +305,11 @@ def size_bytes(size: str) -> int:
     """Convert a disk's size, such as ``8G``; 0 if it is malformed."""
     found = re.fullmatch(r"(\d{1,18}(?:\.\d{1,18})?)([KMGT]?)", size)
     return int(float(found[1]) * 1024 ** " KMGT".index(found[2] or " ")) if found else 0
+
+
+def is_device(volume: str) -> bool:
+    """Whether it is a path of the host or an iSCSI LUN. Neither belongs to one guest."""
+    return _DEVICE.match(volume) is not None
 
 
 def is_replicable(disk: Disk, text: bytes) -> bool:

@@ -4,7 +4,6 @@ import re
 from collections import defaultdict
 from collections.abc import Iterator, Mapping
 from functools import cached_property
-from typing import Final
 
 from pmxcfs.core.pve import storages
 from pmxcfs.core.pve.files import STORAGES
@@ -13,6 +12,7 @@ from pmxcfs.core.pve.guests import (
     AssetKind,
     differ_only_plainly,
     guest_of,
+    is_device,
     is_same_guest,
     size_bytes,
 )
@@ -23,9 +23,6 @@ from pmxcfs.tools.planner.plan import node_of
 
 _Findings = Iterator[tuple[Kind, Finding, str]]
 """Each finding with the asset that it is about."""
-
-_DEVICE: Final = re.compile(r"/|[\w.-]+:(\d+\.\d+\.\d+\.|lun\d)")
-"""A device of the host or an iSCSI LUN. Neither belongs to one guest, as an allocated disk does."""
 
 
 def check_guests(comparison: Comparison) -> Iterator[Decision]:
@@ -95,7 +92,7 @@ class _Check:
                 if other == vmid or is_intended:
                     continue
                 reason = Finding.DUPLICATE_VOLUME if mark in volumes else Finding.DUPLICATE_IDENTITY
-                if mark in volumes and _DEVICE.match(mark):
+                if mark in volumes and is_device(mark):
                     reason = Finding.DEVICE_SHARED
                 shared[reason, other].append(mark)
                 break

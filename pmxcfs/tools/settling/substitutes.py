@@ -11,7 +11,7 @@ from typing import Final
 
 from pmxcfs.core.pve.entries import entries_of, has_entries, unreadable_in
 from pmxcfs.core.pve.files import pair_of
-from pmxcfs.core.pve.guests import Asset, AssetKind, guest_of, is_same_guest
+from pmxcfs.core.pve.guests import Asset, AssetKind, guest_of, is_device, is_same_guest
 from pmxcfs.core.pve.needs import USERS
 from pmxcfs.core.pve.sections import is_significant
 from pmxcfs.core.tree.guests import parse_guest_path
@@ -120,9 +120,18 @@ def _is_remnant_of_guest(text: bytes, earlier: bytes, is_orphaned: IsOrphaned) -
         return False
     if old.marks and not new.marks:  # it has neither a disk nor an identity
         return True
-    # A disk that was switched to a copy, or whose storage was renamed, is not lost.
+    is_replaced = is_same_guest(earlier, text) is False
+
+    def is_successor(volume: str) -> bool:
+        """A disk that was switched to a copy, or whose storage was renamed, is not lost."""
+        is_own = is_orphaned(volume)
+        is_mistyped = any(x.partition(":")[2] == volume.partition(":")[2] for x in on_storages)
+        may_be_copy = is_device(volume) or (is_own is None and not is_mistyped)
+        return bool(is_own) or (may_be_copy and not is_replaced)
+
+    on_storages = [each for each in old.volumes if not is_device(each)]
     added = (x for x in new.assets - old.assets if x.kind is AssetKind.VOLUME)
-    refilled = {x.slot for x in added if x.name not in old.volumes and is_orphaned(x.name)}
+    refilled = {x.slot for x in added if x.name not in old.volumes and is_successor(x.name)}
     switched = {x.name for x in old.assets if x.slot in refilled - {"unused"}}
     if any(map(is_orphaned, old.volumes - new.volumes - switched)):
         return True
@@ -133,7 +142,7 @@ def _is_remnant_of_guest(text: bytes, earlier: bytes, is_orphaned: IsOrphaned) -
         is_unknown = is_disk and not asset.name.startswith("/") and is_orphaned(asset.name) is None
         return is_unknown or asset.kind is AssetKind.SNAPSHOT
 
-    is_cut_or_replaced = earlier.startswith(text) or is_same_guest(earlier, text) is False
+    is_cut_or_replaced = earlier.startswith(text) or is_replaced
     return is_cut_or_replaced and any(map(may_remain, old.assets - new.assets))
 
 

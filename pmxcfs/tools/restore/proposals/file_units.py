@@ -114,8 +114,7 @@ class OtherFiles:
     def objections_to_revision(self, unit: Unit) -> Iterator[Decision]:
         """Proxmox VE itself leaves an empty file when it deletes the only entry."""
         path = unit.path
-        is_emptied = path in self._scene.present.files and self._scene.is_lost(path)
-        if not (isinstance(unit.subject, EntryName) and is_emptied):
+        if not (isinstance(unit.subject, EntryName) and self.is_emptied(path)):
             return
         if path in LOGIN_SECRETS or path in self._selection.named:  # secrets follow their login
             return
@@ -126,6 +125,11 @@ class OtherFiles:
         is_unasked = is_reused or not is_as_in_backup or not self._is_group_named(path)
         if len(self._entries(path)) == 1 and is_unasked:
             yield _stays(unit.subject, Reason.MAY_BE_DELETED)
+
+    def is_emptied(self, path: bytes) -> bool:
+        """Whether a file is empty, or was when it was removed."""
+        exists = path in self._scene.present.files
+        return self._scene.is_lost(path) and (exists or self.past(path).was_emptied)
 
     def may_be_purged(self, path: bytes) -> bool:
         """Whether purging guests can have emptied a file: it only removes their own entries."""
@@ -222,8 +226,13 @@ class OtherFiles:
     def _may_be_removed_on_purpose(self, path: bytes) -> bool:
         """A journal is deleted after its operation, and nobody knows what an unknown file does."""
         kind = kind_of(path)
-        is_unknown = not kind.module and not self._scene.has_lost_directory(path)
+        is_unknown = not kind.module and not self._went_with_directory(path)
         return path not in self._scene.present.files and (kind.is_journal or is_unknown)
+
+    def _went_with_directory(self, path: bytes) -> bool:
+        """Without a history, that is assumed. The root loses ``priv`` when it is wiped."""
+        actions = {self.past(x).action for x in (path, path.rpartition(b"/")[0] or b"priv")}
+        return self._scene.has_lost_directory(path) and len(actions - {None}) < 2
 
     def _is_setting_or_needed(self, path: bytes) -> bool:
         what, name = owner_of(path) or ("", b"")

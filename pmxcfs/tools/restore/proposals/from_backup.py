@@ -181,7 +181,7 @@ def _is_for_earlier_guest(
         named = guests_of(unit.path, unit.subject.name, unit.substitute or b"")
         if not scene.is_lost(unit.path):  # Proxmox VE has not kept a deleted entry up to date
             return any(x not in existing or guests.past(x).created > lost_at for x in named)
-        is_purged = unit.path in scene.present.files and files.may_be_purged(unit.path)
+        is_purged = files.is_emptied(unit.path) and files.may_be_purged(unit.path)
     else:
         named = {*filter(None, [guest_owning(unit.path)])}
         is_purged = True

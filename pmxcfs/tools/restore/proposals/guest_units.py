@@ -15,6 +15,7 @@ from pmxcfs.core.pve.guests import (
     AssetKind,
     differ_only_plainly,
     guest_of,
+    is_device,
     is_same_guest,
     lock_of,
     with_uid_of,
@@ -220,6 +221,23 @@ class Guests:
             *sorted(str(each) for each in lost if each.kind is AssetKind.SNAPSHOT),
         ]
 
+    def _newer_in_remnant(self, vmid: int, inventory: Inventory) -> list[str]:
+        """A revision that looks like an accident may have been in use, and have got new parts."""
+        text, in_backup = self._recorded(vmid).previous, self.in_backup(vmid) or b""
+        if not self.past(vmid).has_remnant or not is_same_guest(text, in_backup):
+            return []
+        known = [x for each in (in_backup, self.current(vmid)) for x in guest_of(each).assets]
+        node = node_of(self.path_of(vmid))
+
+        def is_newer(asset: Asset) -> bool:
+            if any(each.name.startswith(asset.name) for each in known):  # it may be cut off
+                return False
+            if asset.kind is AssetKind.VOLUME:
+                return is_device(asset.name) or bool(inventory.has(node, asset.name))
+            return asset.kind is AssetKind.SNAPSHOT
+
+        return sorted({str(each) for each in guest_of(text).assets if is_newer(each)})
+
     def _way_back(self, vmid: int) -> str:
         """Return the command for a guest that was moved into the directory of the other type."""
         path, old_path = self._scene.places.get(vmid), self._scene.backup_places.get(vmid)
@@ -278,8 +296,10 @@ class Guests:
             yield Kind.IMPOSSIBLE.of(vmid, Reason.UNFINISHED_IN_BACKUP, [str(in_backup.lock)])
         elif not selection.keys and (tasks := self._unrecorded_tasks(vmid)):
             yield Kind.IMPOSSIBLE.of(vmid, Reason.SNAPSHOTS_CHANGED, tasks)
-        elif not selection.keys and (removed := self.removed_by_last_change(vmid, inventory)):
-            yield Kind.IMPOSSIBLE.of(vmid, Reason.NEWER_PARTS_LOST, removed)
+        elif not selection.keys:
+            removed = self.removed_by_last_change(vmid, inventory)
+            if removed := removed or self._newer_in_remnant(vmid, inventory):
+                yield Kind.IMPOSSIBLE.of(vmid, Reason.NEWER_PARTS_LOST, removed)
 
     def _unrecorded_tasks(self, vmid: int) -> list[str]:
         """Return the tasks since the backup whose result no version of the guest's file shows."""

@@ -145,6 +145,8 @@ class Report:
             yield Kind.UNCHECKED.of(unit.path, Reason.REPLACED_ON_REQUEST, what=what)
         if unit.wanted is not None and self._has_newer_version(unit, unit.wanted):
             yield Kind.NOTE.of(unit.subject, Reason.NEWER_VERSION)
+        if is_lost and isinstance(unit.subject, int) and self._past(unit).has_remnant:
+            yield Kind.NOTE.of(unit.subject, Reason.LAST_IS_REMNANT)
         if isinstance(unit.subject, int):
             yield from self._caveats_of_guest(unit.subject, unit)
 

@@ -85,6 +85,23 @@ def test_a_lost_firewall_gets_its_last_revision_and_not_the_backups():
     assert (files[path], plan.failures) == (FIREWALL, [])
 
 
+@pytest.mark.parametrize("present", ["", None], ids=["empty", "then removed"])
+def test_an_only_entry_that_was_deleted_does_not_return_unasked(present):
+    path = "ha/groups.cfg"
+    history = {path.encode(): past(path, "group: new\n\tnodes pve\n", was_emptied=True)}
+    _, plan = restored({path: present}, {path: ""}, files=history)
+    assert reasons(plan.failures) == {"may_be_deleted"}
+    assert not any(change.after for change in plan.changes)
+
+
+def test_an_unknown_file_that_was_removed_before_its_directory_stays_away():
+    actions = {"vendor/agent.cfg": 3, "vendor/other.cfg": 7}
+    history = {x.encode(): past(x, "a", action=actions[x]) for x in actions}
+    history[b"vendor"] = past("vendor", "", action=7)
+    files, _ = restored({}, dict.fromkeys(actions, "a"), files=history)
+    assert files.keys() & actions == {"vendor/other.cfg"}
+
+
 def test_an_unknown_file_only_returns_by_name_or_with_its_directory():
     backup = {"vendor/agent.cfg": "a", "vendor/other.cfg": "b"}
     assert restored({}, backup)[0].items() >= backup.items()
@@ -140,6 +157,30 @@ def test_a_disk_that_was_switched_to_a_copy_does_not_return_from_the_backup():
     history = {100: after_two_accidents(VM, vm(scsi0=SECOND), "onboot: 1\n")}
     files, plan = restored({}, {VM: vm()}, "100", guests=history, volumes=[DISK, SECOND])
     assert (VM in files, advised(plan)) == (False, [f"undo --before 5 /etc/pve/{VM}"])
+
+
+LUN = "tank:0.0.1.scsi-36001"
+
+
+@pytest.mark.parametrize("disk", [LUN, "/dev/disk/by-id/ata-1", "thin:vm-100-disk-7"])
+def test_a_lost_guest_keeps_the_device_or_offline_volume_to_which_its_disk_was_switched(disk):
+    facts = {"guests": {100: past(VM, vm(scsi0=disk))}, "offline": ["thin"]}
+    files, plan = restored({}, {VM: vm()}, "100", volumes=[DISK, LUN], **facts)
+    assert (files[VM], plan.failures) == (vm(scsi0=disk), [])
+
+
+@pytest.mark.parametrize("present", [None, "onboot: 1\n"], ids=["lost", "overwritten"])
+@pytest.mark.parametrize("added", [{"sata0": LUN}, {"sections": "\n[new]\nsnaptime: 5\n"}])
+def test_the_backup_does_not_drop_what_a_guest_got_after_its_disk_was_removed(present, added):
+    history = {100: past(VM, vm(scsi0=None, **added))}
+    files, plan = restored({VM: present}, {VM: vm()}, guests=history, volumes=[DISK, LUN])
+    assert (files.get(VM), "newer_parts_lost" in reasons(plan.failures)) == (present, True)
+
+
+def test_the_plan_says_that_it_leaves_a_remnant_out():
+    files, plan = restored({}, {VM: vm()}, guests={100: past(VM, "onboot: 1\n")}, volumes=[DISK])
+    assert (files[VM], plan.failures) == (vm(), [])
+    assert "last_is_remnant" in reasons(plan.decisions)
 
 
 def test_a_disk_that_was_deleted_does_not_make_a_revision_a_remnant():
