@@ -140,6 +140,8 @@ def _is_remnant_of_guest(text: bytes, earlier: bytes, is_orphaned: IsOrphaned) -
         """A device of the host or an unused disk is often the last line, and is removed by hand."""
         is_disk = asset.kind is AssetKind.VOLUME and asset.slot != "unused"
         is_unknown = is_disk and not asset.name.startswith("/") and is_orphaned(asset.name) is None
+        if asset.kind is AssetKind.PENDING:  # applying a deletion can also shorten the file
+            return asset.name != "delete" and not _may_be_deliberate(text, earlier)
         return is_unknown or asset.kind is AssetKind.SNAPSHOT
 
     is_cut_or_replaced = earlier.startswith(text) or is_replaced

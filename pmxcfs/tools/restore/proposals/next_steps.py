@@ -283,7 +283,8 @@ class _StepFinder:
         before, now = guest_of(past.previous), guest_of(current)
         if changed := before.assets ^ now.assets:  # qm set first saves a value as a pending change
             is_applied = all(x.kind is AssetKind.PENDING and x not in now.assets for x in changed)
-            return not is_applied and before.lock in (None, now.lock)
+            is_cut_off = past.previous.startswith(current)
+            return (is_cut_off or not is_applied) and before.lock in (None, now.lock)
         if self._guests.is_named(vmid) and reasons & _NO_VERSION_FITS:
             return True
         return self._guests_by_action[past.action] > 1 or Reason.HIBERNATED in reasons

@@ -177,6 +177,18 @@ def test_the_backup_does_not_drop_what_a_guest_got_after_its_disk_was_removed(pr
     assert (files.get(VM), "newer_parts_lost" in reasons(plan.failures)) == (present, True)
 
 
+def test_a_pending_change_that_was_cut_off_with_a_setting_returns():
+    whole = vm(tags="a", sections="\n[PENDING]\ncores: 2\n")
+    files, plan = restored({VM: vm()}, {VM: whole}, guests={100: past(VM, whole)}, volumes=[DISK])
+    assert (files[VM], plan.failures) == (whole, [])
+
+
+def test_a_pending_change_that_may_have_been_reverted_is_left_to_undo():
+    whole = vm(sections="\n[PENDING]\ncores: 2\n")
+    _, plan = restored({VM: vm()}, {VM: whole}, guests={100: past(VM, whole)}, volumes=[DISK])
+    assert (plan.changes, advised(plan)) == ([], [f"undo --before 7 --force /etc/pve/{VM}"])
+
+
 def test_the_plan_says_that_it_leaves_a_remnant_out():
     files, plan = restored({}, {VM: vm()}, guests={100: past(VM, "onboot: 1\n")}, volumes=[DISK])
     assert (files[VM], plan.failures) == (vm(), [])
