@@ -168,9 +168,6 @@ test-slow: setup ## run the part of make test-all that needs no lab
 e2e-compiled: compile ## run the part of make test-all that needs a lab, with the compiled daemon
 	@$(RUN_SUITE)
 
-test-kernels: setup ## run the FUSE tests under three of Debian's kernels as User-mode Linux, about five minutes each; in qemu: KERNELS='6.1 6.12 newest'. BINDINGS=pyfuse3 TURNS=20
-	@$(RUN_SUITE)
-
 suite: setup ## run a suite that has no target of its own: SUITE=e2e-machines, deb-test-quick, bare-test-quick, e2e-containers, vagrant-validate, diagnosis, staleness, outages or sim-programs. ci/suite.sh describes them
 	@ci/suite.sh '$(SUITE)' $(ARGS)
 
@@ -210,6 +207,9 @@ container-test: setup ## test the lab in a container: its image, the launcher, j
 	@$(RUN_SUITE)
 
 readme-test: setup ## run the README's commands as each kind of user: root, with sudo, in the group docker, in a dev container: RELEASE=trixie ARGS='-k dev_container'
+	@$(RUN_SUITE)
+
+test-kernels: setup ## run the FUSE tests under three of Debian's kernels as User-mode Linux, about five minutes each; in qemu: KERNELS='6.1 6.12 newest'. BINDINGS=pyfuse3 TURNS=20
 	@$(RUN_SUITE)
 
 test-nested: setup ## use a nested kernel to run the tests that the last make test skipped for lack of privileges

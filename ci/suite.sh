@@ -91,23 +91,6 @@ suite_e2e-compiled() {
         --tier=ci -m 'not machines' tests/e2e
 }
 
-# One VM for each FUSE binding, in parallel. Bytecode is compiled on the host first, since emulation would take minutes.
-suite_test-kernels() {
-    local kernel bindings tests=(
-        tests/e2e/consistency/test_turns.py
-        tests/fuse/*/test_{bindings,conformance_*,directories,files,killed_callers,modes}.py
-        tests/fuse/*/test_{other_nodes,page_cache,refusals,saves,soak,status_files,unmounting}.py
-    )
-    read -ra bindings <<<"${BINDINGS:-pyfuse3 lowlevel}"
-    "$BIN/python" -m compileall -q pmxcfs lab/pmxcfs_lab
-    "$BIN/pytest" -q --collect-only "${tests[@]}" >/dev/null
-    for kernel in ${KERNELS:-uml-6.1 uml-6.12 uml-newest}; do
-        printf '%s\n' "${bindings[@]/pyfuse3/not lowlevel}" | xargs -P 2 -I CHOICE \
-            ci/kernels.sh "$kernel" env TURNS="${TURNS:-20}" "$BIN/pytest" -q --require=root,fuse,corosync \
-            --tier=quick --both-bindings -k CHOICE "${SLOWEST[@]}" "${tests[@]}" "${ARGUMENTS[@]}"
-    done
-}
-
 # Test the lab and an Ansible playbook on machines with systemd.
 suite_e2e-machines() {
     want_machines
@@ -121,7 +104,7 @@ suite_deb-test-quick() {
     pytest root,fuse -v --tier=ci tests/package --release "${RELEASE:-$(. /etc/os-release && echo "$VERSION_CODENAME")}"
 }
 
-# The part of `make bare-test` that CI runs: `make lab-up` and `make deb` on Debian 12. The package stays in build/deb.
+# The part of `make bare-test` that CI runs: `make deb` on Debian 12. The package stays in build/deb.
 suite_bare-test-quick() {
     want_bare_machines
     RELEASE=${RELEASE:-bookworm} pytest root,fuse -v --tier=ci tests/bare
@@ -152,6 +135,23 @@ suite_e2e() {
         dependencies/apt-install.sh qemu-system-x86_64 qemu-system-x86
         pytest root,fuse,corosync tests/e2e
     fi
+}
+
+# One VM for each FUSE binding, in parallel. Bytecode is compiled on the host first, since emulation would take minutes.
+suite_test-kernels() {
+    local kernel bindings tests=(
+        tests/e2e/consistency/test_turns.py
+        tests/fuse/*/test_{bindings,conformance_*,directories,files,killed_callers,modes}.py
+        tests/fuse/*/test_{other_nodes,page_cache,refusals,saves,soak,status_files,unmounting}.py
+    )
+    read -ra bindings <<<"${BINDINGS:-pyfuse3 lowlevel}"
+    "$BIN/python" -m compileall -q pmxcfs lab/pmxcfs_lab
+    "$BIN/pytest" -q --collect-only "${tests[@]}" >/dev/null
+    for kernel in ${KERNELS:-uml-6.1 uml-6.12 uml-newest}; do
+        printf '%s\n' "${bindings[@]/pyfuse3/not lowlevel}" | xargs -P 2 -I CHOICE \
+            ci/kernels.sh "$kernel" env TURNS="${TURNS:-20}" "$BIN/pytest" -q --require=root,fuse,corosync \
+            --tier=quick --both-bindings -k CHOICE "${SLOWEST[@]}" "${tests[@]}" "${ARGUMENTS[@]}"
+    done
 }
 
 suite_test-pve() {

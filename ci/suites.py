@@ -147,7 +147,6 @@ CI_STAGES = {
     ],
     "containers": [Suite("make suite SUITE=e2e-containers", network=Network.CHANGES)],
     "e2e": [Suite("make e2e-compiled", network=Network.WATCHES)],
-    "kernels": [Suite("make test-kernels KERNELS=uml BINDINGS=pyfuse3")],
     "lab": [Suite("make example"), Suite("lab/ci-job.sh")],
     "machines": [Suite("make suite SUITE=e2e-machines")],
     "package": [Suite("make suite SUITE=deb-test-quick")],
@@ -159,12 +158,12 @@ CI_STAGES = {
 """
 
 CI_LANES = (
-    ["tests", "kernels", "e2e", "containers"],
-    ["bare", "checks", "package", "machines", "lab"],
+    ["tests", "lab", "package", "machines"],
+    ["bare", "e2e", "checks", "containers"],
 )
 """Two lanes keep two cores busy, since tests often wait for timeouts.
 
-"e2e" and "package" come late, since they compile the daemon again unless "bare" has built it.
+"e2e", "package" and "machines" compile the daemon again unless "bare" has built it before.
 """
 
 SUITES = {
@@ -233,8 +232,9 @@ SUITES = {
         (ROOT, MICROMAMBA),
         shorter={"VERSIONS": "3.14 lowest"},
     ),
-    # CI has pyfuse3 under Linux 6.1.
-    "test-kernels": Suite("make test-kernels BINDINGS=pyfuse3", shorter={"KERNELS": "uml-newest"}),
+    "test-kernels": Suite(
+        "make test-kernels BINDINGS=pyfuse3", shorter={"KERNELS": "uml-6.1 uml-newest"}
+    ),
     "test-lowlevel": Suite("make test-kernels BINDINGS=lowlevel", shorter={"KERNELS": "uml-6.12"}),
     "test-zfs": Suite("make test-zfs", shorter={"PARTS": "reset pools"}),
     "vagrant-test": Suite("make vagrant-test"),

@@ -17,7 +17,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        stage: [bare, checks, containers, e2e, kernels, lab, machines, package, tests]
+        stage: [bare, checks, containers, e2e, lab, machines, package, tests]
     steps:
       - uses: actions/checkout@v6
         with:

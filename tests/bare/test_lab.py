@@ -10,7 +10,6 @@ from tests.support.pages import blocks, typed
 pytestmark = pytest.mark.needs("root", "fuse")
 
 
-@pytest.mark.tier("ci")
 def test_make_lab_up_starts_a_cluster(machine):
     (clone, *start), partition = typed("README.md", "Try it")
     machine.run(clone.replace("URL", CLONE), cwd="/var/tmp")  # the rest runs in the machine's clone

@@ -215,10 +215,9 @@ def test_user_after_sudo_make(request, release, kind):
     user.run("make clean")
 
 
-@pytest.mark.tier("ci")
 @pytest.mark.parametrize("release", ["bookworm"])
 def test_user_in_a_dev_container_briefly(dev_container_user):
-    """CI's other stages install the plugin from a wheel, and run the tests that this leaves out."""
+    """CI's stages install the plugin from a wheel, and run the tests that this leaves out."""
     user = dev_container_user
     assert "between 1 and 32" in user.attempt(f"NODES=99 {UP}")[1]
     output = run_with_advice(user, f"ulimit -Sn 1024; {UP}")  # as many engines set it

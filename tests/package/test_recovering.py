@@ -11,7 +11,6 @@ RECIPES = {each.title: each for each in recipes_in("recovery.md", "in a cluster"
 DATABASE = "/var/lib/pve-cluster/config.db"
 
 
-@pytest.mark.tier("ci")
 def test_a_cluster_recovers_from_a_damaged_database_and_returns_to_a_snapshot(site):
     first, _, third = machines = site.cluster_of(3)
     first.run("echo 'dir: local' >/etc/pve/storage.cfg")

@@ -29,7 +29,6 @@ def restart_daemon(machine, command):
     machine.until("systemctl is-active pve-cluster && touch /etc/pve/probe")
 
 
-@pytest.mark.tier("ci")
 def test_a_service_is_reloaded_when_another_node_replaces_its_certificate(site):
     node1, node2 = site.cluster_of(2)
     node2.run(f"mkdir -p /etc/pve/nodes/node1 && echo first >{CERTIFICATE}")

@@ -83,7 +83,7 @@ def assert_is_stored(host):
 @pytest.mark.parametrize(
     "command",
     [
-        pytest.param(REMOVE, id="removal", marks=pytest.mark.tier("ci")),
+        pytest.param(REMOVE, id="removal"),
         pytest.param(DOWNGRADE, id="downgrade"),
     ],
 )

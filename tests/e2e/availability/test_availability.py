@@ -129,6 +129,7 @@ def test_fsync_and_renewals_succeed_while_most_disks_are_stalled(lab):
         assert_renewed(clients, lab.plan.names, PROMISED_S)
 
 
+@pytest.mark.tier("release")
 @pytest.mark.parametrize(
     "fault",
     [

@@ -56,6 +56,7 @@ def test_c_daemons_renew_beside_a_busy_writer(make_lab, case, disk_ms):
     assert flow["delayed"] > 0
 
 
+@pytest.mark.tier("release")
 def test_no_writer_is_slowed_without_a_c_daemon(pmxcfs_cluster):
     assert_renewed(pmxcfs_cluster, "large-files", pmxcfs_cluster.plan.names, seconds=2)
     flow = status_of(pmxcfs_cluster, "node1")["flow_control"]

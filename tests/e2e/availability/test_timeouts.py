@@ -285,6 +285,7 @@ def test_status_traffic_leaves_the_daemon_at_its_ordinary_priority(lab):
     assert lab.run("node1", lab.interpreter, "-c", POLICY_UNDER_STATUS_TRAFFIC) == b"ordinary\n"
 
 
+@pytest.mark.tier("release")
 def test_daemon_rejoins_after_corosync_hang_without_sending_expired_changes(lab, nodes):
     with stopped(lab, "node2", service=Service.COROSYNC):
         assert ask(nodes["node2"], "late")[0] in ("EIO", "EBUSY")

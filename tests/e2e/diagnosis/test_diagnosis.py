@@ -201,6 +201,7 @@ def test_diagnosis_is_correct_for_remaining_faults_on_five_nodes(make_lab, kind)
     lab.down()
 
 
+@pytest.mark.tier("release")
 def test_a_full_disk_is_an_alarm_but_not_read_only_while_small_writes_succeed(make_lab):
     lab, state = make_lab(1, local=True), "/var/lib/pve-cluster"
     cook = Cook(lab)
@@ -222,6 +223,7 @@ def test_a_full_disk_is_an_alarm_but_not_read_only_while_small_writes_succeed(ma
     lab.down()
 
 
+@pytest.mark.tier("release")
 def test_the_lock_of_a_killed_program_is_reported_but_no_line_removes_it(lab, cook):
     lock = "/etc/pve/priv/lock/file-storage_cfg"
     cook.run("node1", f"echo 'mkdir -p {lock}; sleep 600' >backup-job")
@@ -237,6 +239,7 @@ def test_the_lock_of_a_killed_program_is_reported_but_no_line_removes_it(lab, co
     cook.carry_out(recipe_named("administration.md", "Free a stuck lock"))
 
 
+@pytest.mark.tier("release")
 def test_unmounted_node_is_read_only_until_advice_is_followed(lab, cook):
     cook.run("node3", "umount -l /etc/pve")
     rounds, _ = judge(lab)

@@ -75,6 +75,7 @@ def test_a_node_whose_disk_is_behind_is_not_writable(lab):
     assert is_writable()
 
 
+@pytest.mark.tier("release")
 @pytest.mark.pmxcfs(nodes=2)  # the other node makes the change
 def test_a_daemon_that_was_killed_during_a_stall_is_not_blamed(lab):
     Active(lab).inject(DiskStall("node1"))
@@ -84,6 +85,7 @@ def test_a_daemon_that_was_killed_during_a_stall_is_not_blamed(lab):
     wait_for_findings(lab, "node1", "exit-blocked")
 
 
+@pytest.mark.tier("release")
 @pytest.mark.pmxcfs(nodes=2)  # the other node makes the change
 def test_a_full_run_directory_is_reported_until_it_has_space_again(lab):
     lab.stop("node1", ["pmxcfs"])

@@ -125,6 +125,7 @@ def test_dead_corosync_is_reported_with_start_command(lab, nodes):
     assert "corosync  not running" in ctl(nodes["node2"], "status")[1]
 
 
+@pytest.mark.tier("release")
 def test_hung_peer_is_reported_on_other_nodes_and_locally(lab, nodes):
     def node3_is_blamed():  # the advice only names a node once the wait is long
         cause = wait_for_causes(nodes["node1"], "not-synced")["not-synced"]
@@ -143,6 +144,7 @@ def test_hung_peer_is_reported_on_other_nodes_and_locally(lab, nodes):
         assert "pmxcfs is not running on this node" in text
 
 
+@pytest.mark.tier("release")
 def test_peer_that_hangs_while_in_sync_is_reported_immediately(lab, nodes):
     def is_named(asked):
         status, text = ctl(nodes[asked], "status")

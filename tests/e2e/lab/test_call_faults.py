@@ -151,6 +151,7 @@ def test_only_an_unlock_request_frees_a_stale_lock_and_only_that_lock(lab):
     assert lab.exec_all("test", "-d", LOCK)
 
 
+@pytest.mark.tier("release")
 def test_the_command_line_holds_a_call_while_other_nodes_race(lab):
     program = [sys.executable, "-Pm", "pmxcfs_lab", "--lab", lab.name]
 

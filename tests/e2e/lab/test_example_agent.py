@@ -35,6 +35,7 @@ def test_the_correct_agent_passes(pmxcfs_clusters, project, test, round_):
     assert lab.unexpected_exits() == []
 
 
+@pytest.mark.tier("release")
 @pytest.mark.parametrize("bug", BUGS)
 def test_a_planted_bug_fails_an_assertion(pmxcfs_clusters, project, bug, round_):
     run_test, lab = prepare(pmxcfs_clusters, project, BUGS[bug].test, bug)

@@ -152,6 +152,7 @@ def test_the_users_invariant_decides_the_verdict_and_the_report_tells_why(tmp_pa
     assert lab(tmp_path, "judge", "run").returncode == 3
 
 
+@pytest.mark.tier("release")
 def test_without_a_history_the_report_has_the_last_changes_before_the_violation(tmp_path):
     services = {"agent": "while sleep 0.2; do date >/etc/pve/beat; done"}
     options = ("--check", "test ! -e /etc/pve/beat")
@@ -204,6 +205,7 @@ def test_lock(pmxcfs_cluster, pmxcfs_run, kind):
 """
 
 
+@pytest.mark.tier("release")
 def test_a_test_runs_faults_against_its_own_process_and_function(tmp_path):
     said = run_pytest(tmp_path, CHAOS, "--pmxcfs-seed=9")
     assert "1 failed, 1 passed" in said, said
@@ -233,6 +235,7 @@ pmxcfs-lab reset
 """  # noqa: E501
 
 
+@pytest.mark.tier("release")
 def test_a_script_controls_programs_and_no_reset_hides_an_exit_from_with(tmp_path):
     done = lab(tmp_path, "with", "-n1", "--", "sh", "-c", SCRIPT)
     assert done.returncode == 3, done.stdout + done.stderr

@@ -170,6 +170,7 @@ def test_node_with_killed_init_is_recreated_with_its_data(name):
     assert succeed(name, "exec", "1", "--", "cat", "/etc/pve/file") == "kept\n"
 
 
+@pytest.mark.tier("release")
 @pytest.mark.lab_has(Capability.NAMESPACES)
 def test_lab_with_killed_switch_is_recreated_with_its_data(name):
     succeed(name, "up", "--nodes", "2")
@@ -254,6 +255,7 @@ def test_nodes_started_in_a_chroot_see_that_root(name, tmp_path):
     assert "10.97.0.1 node1" in ended.stdout, ended.stderr
 
 
+@pytest.mark.tier("release")
 @pytest.mark.pmxcfs(nodes=1)
 @pytest.mark.parametrize("kind", ["kill", "hang", "edit_alone"])
 def test_status_notices_that_a_restart_on_the_node_has_ended_a_fault(pmxcfs_cluster, kind):
@@ -267,6 +269,7 @@ def test_status_notices_that_a_restart_on_the_node_has_ended_a_fault(pmxcfs_clus
     assert f"NO LONGER IN FORCE: {lapse}" in succeed(lab.name, "status")
 
 
+@pytest.mark.tier("release")
 @pytest.mark.lab_has(Capability.RESIZE)
 @pytest.mark.pmxcfs(nodes=2, fresh=True)
 def test_join_and_remove_keep_what_a_test_has_edited(pmxcfs_cluster):

@@ -12,9 +12,9 @@ from pmxcfs_lab import Capability, LabError, open_lab, wait_until
 from tests.e2e.nodes import REPOSITORY
 from tests.e2e.runs import lab_command
 
-MARKS = {"rejoin": [], "mixed": [pytest.mark.tier("release"), pytest.mark.needs("reference")]}
+MARKS = {"mixed": [pytest.mark.needs("reference")]}
 GALLERY = [
-    pytest.param(path, id=path.stem, marks=MARKS.get(path.stem, pytest.mark.tier("release")))
+    pytest.param(path, id=path.stem, marks=MARKS.get(path.stem, []))
     for path in sorted(REPOSITORY.glob("examples/labs/*.yml"))
 ]
 
@@ -43,6 +43,7 @@ def ask(*words):
     return json.loads(completed.stdout)
 
 
+@pytest.mark.tier("release")
 @pytest.mark.lab_has(Capability.NAMESPACES)
 @pytest.mark.parametrize("path", GALLERY)
 def test_each_lab_of_the_gallery_passes_its_run(path, tmp_path):

@@ -10,6 +10,7 @@ import termios
 import time
 from contextlib import contextmanager, suppress
 
+import pytest
 from pmxcfs_lab.errors import WaitTimeoutError
 from pmxcfs_lab.runs.run_format import CallEvent, Run, RunWriter
 
@@ -72,6 +73,7 @@ def watching(lab, *options):
         os.close(terminal)
 
 
+@pytest.mark.tier("release")
 def test_watch_shows_changes_of_members_quorum_and_network(lab, nodes):
     whole = r"node3\s+up\s+up\s+yes\s+1 2 3\s+synced"
     with watching(lab) as screen:

@@ -133,6 +133,7 @@ def test_a_service_cannot_create_device_files(pmxcfs_cluster):
     assert b"not permitted" in pmxcfs_cluster.exec("node1", *make).stderr
 
 
+@pytest.mark.tier("release")
 def test_the_api_port_is_open_only_while_a_server_listens_even_in_a_partition(pmxcfs_cluster):
     pmxcfs_cluster.partition("3")
     access = pmxcfs_cluster.access("node3")
@@ -157,6 +158,7 @@ def test_the_api_port_is_open_only_while_a_server_listens_even_in_a_partition(pm
         eventually(refuses, within_s=WITHIN_S)
 
 
+@pytest.mark.tier("release")
 def test_up_waits_until_the_api_answers(pmxcfs_cluster, tmp_path, monkeypatch):
     lab, pem = pmxcfs_cluster, tmp_path / "api.pem"
     request = f"openssl req -x509 -newkey ed25519 -nodes -subj /CN=api -keyout {pem} -out {pem}"
@@ -173,6 +175,7 @@ def test_up_waits_until_the_api_answers(pmxcfs_cluster, tmp_path, monkeypatch):
     lab.run("node1", "systemctl", "stop", "api")
 
 
+@pytest.mark.tier("release")
 def test_up_waits_for_an_enabled_service_that_is_starting(pmxcfs_cluster):
     lab, unit = pmxcfs_cluster, "/run/systemd/system/slow.service"
     text = b"[Service]\nType=oneshot\nRemainAfterExit=yes\nExecStart=sleep 8\n"
@@ -183,6 +186,7 @@ def test_up_waits_for_an_enabled_service_that_is_starting(pmxcfs_cluster):
     assert lab.exec("node1", "systemctl", "is-active", "slow").stdout == b"active\n"
 
 
+@pytest.mark.tier("release")
 def test_up_names_failed_units_even_if_systemd_keeps_restarting_them(pmxcfs_cluster):
     said = []
     lab = open_lab(pmxcfs_cluster.name, said.append)
@@ -196,6 +200,7 @@ def test_up_names_failed_units_even_if_systemd_keeps_restarting_them(pmxcfs_clus
     assert "node1: always.service has failed, and systemd is restarting it" in said
 
 
+@pytest.mark.tier("release")
 def test_up_fails_while_a_service_that_the_image_enables_fails(pmxcfs_cluster):
     lab, unit = pmxcfs_cluster, "/etc/systemd/system/api.service"
     slowly = "Type=forking\nExecStart=sh -c 'sleep 1; false'\nRestart=always\n"
@@ -241,6 +246,7 @@ def test_a_machine_keeps_its_files_ports_and_partition_through_a_power_cycle(pmx
     lab.wait()
 
 
+@pytest.mark.tier("release")
 def test_machines_recover_from_simultaneous_reboots(pmxcfs_cluster):
     lab = pmxcfs_cluster
     lab.run("node1", "sh", "-c", "echo kept >/etc/pve/file")
@@ -270,6 +276,7 @@ def test_only_a_watchdog_that_was_left_running_resets_its_machine(pmxcfs_cluster
     assert lab.fenced() == {}
 
 
+@pytest.mark.tier("release")
 def test_nothing_waits_for_the_watchdog_once_its_server_is_killed(pmxcfs_cluster):
     """`down` kills the server first, and a caller that it has not answered cannot be killed."""
     lab = pmxcfs_cluster
@@ -283,12 +290,14 @@ def test_nothing_waits_for_the_watchdog_once_its_server_is_killed(pmxcfs_cluster
     assert b"not connected" in opened.stderr
 
 
+@pytest.mark.tier("release")
 def test_ansible_reboots_a_machine_and_continues(pmxcfs_inventory, tmp_path):
     tasks = [{"reboot": {}}, {"systemd_service": {"name": "pve-cluster", "state": "restarted"}}]
     said = play(pmxcfs_inventory, tmp_path, "node3", tasks)
     assert "changed=2 " in said, said
 
 
+@pytest.mark.tier("release")
 def test_a_machine_that_shut_down_is_booted_for_the_next_test(pmxcfs_cluster, pmxcfs_clusters):
     def is_off():
         assert "node2" not in pmxcfs_cluster.running()
@@ -302,6 +311,7 @@ def test_a_machine_that_shut_down_is_booted_for_the_next_test(pmxcfs_cluster, pm
     pmxcfs_clusters.remove(pmxcfs_cluster)
 
 
+@pytest.mark.tier("release")
 @pytest.mark.pmxcfs(nodes=1, disk=True, fresh=True)
 def test_a_disk_fault_that_a_reboot_has_ended_is_noticed(pmxcfs_cluster):
     active = Active(pmxcfs_cluster)
@@ -312,6 +322,7 @@ def test_a_disk_fault_that_a_reboot_has_ended_is_noticed(pmxcfs_cluster):
     assert "the disk of node1 was reset" in lapse
 
 
+@pytest.mark.tier("release")
 @pytest.mark.pmxcfs(nodes=1, bare=True)
 def test_a_role_finds_its_address_and_installs_from_a_shared_folder(
     pmxcfs_cluster, pmxcfs_inventory, tmp_path
@@ -328,6 +339,7 @@ def test_a_role_finds_its_address_and_installs_from_a_shared_folder(
     assert pmxcfs_cluster.exec("node1", "cat", "/usr/share/lab-hello").stdout == b"hello\n", said
 
 
+@pytest.mark.tier("release")
 def test_run_on_machines_produces_a_verdict(tmp_path):
     words = ["--scenario", "calm", "--minutes", 0.1, "--nodes", 2, "--folder", tmp_path / "run"]
     assert "verdict: ok" in succeed("run", "--image", "debian", *words)

@@ -84,6 +84,7 @@ def test_mistakes_are_named(cluster):
             mistake()
 
 
+@pytest.mark.tier("release")
 @pytest.mark.machines
 def test_a_service_returns_when_its_machine_has_rebooted_by_itself(pmxcfs_clusters):
     lab = pmxcfs_clusters.make(nodes=1, image="debian", services={"agent": TICKS})

@@ -161,6 +161,7 @@ def run_of_file(tmp_path, **run):
     return " ".join(violation.text for violation in read_run(tmp_path / "run").violations)
 
 
+@pytest.mark.tier("release")
 def test_a_client_that_stops_working_fails_the_run(tmp_path):
     client = {"kind": "command", "line": "mkdir /etc/pve/once", "every_s": 0.2}
     assert "command-node1 last worked at" in run_of_file(tmp_path, seconds=8, traffic=[client])

@@ -65,6 +65,7 @@ def frozen_run(folder, seconds, *options):
     return process.returncode, json.loads(output)
 
 
+@pytest.mark.tier("release")
 def test_a_frozen_run_is_inconclusive(tmp_path):
     file = tmp_path / "lab.yml"
     file.write_text(json.dumps({"nodes": 1, "run": {"seconds": 20, "traffic": ["renewals"]}}))

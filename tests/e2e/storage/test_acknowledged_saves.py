@@ -186,6 +186,7 @@ def test_any_quorum_has_the_saves_of_a_node_with_a_stalled_disk(make_lab, late):
     assert not losses
 
 
+@pytest.mark.tier("release")
 @pytest.mark.parametrize("cluster", [*clusters("ppp", "ccc", in_ci="ppp")])
 def test_slow_syncs_do_not_keep_a_node_that_has_rejoined_from_committing(make_lab, cluster):
     """A quorum without the writer would lack the saves, if this node lost its run directory."""

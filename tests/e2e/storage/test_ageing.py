@@ -8,6 +8,7 @@ from bench.long_run import Ageing, findings_in
 pytestmark = pytest.mark.lab_has("namespaces")
 
 
+@pytest.mark.tier("release")
 def test_nothing_keeps_growing_while_guests_names_and_clients_come_and_go(make_lab):
     run = Ageing(make_lab(1, local=True, options=Options(daemon=("--history", "1"))))
     for _ in range(8):

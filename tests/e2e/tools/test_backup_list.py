@@ -14,6 +14,7 @@ pytestmark = pytest.mark.lab_has("namespaces")
 BACK_UP = "pmxcfs-ctl backup /mnt/backup"
 
 
+@pytest.mark.tier("release")
 @pytest.mark.parametrize("daemon", EITHER_DAEMON)
 def test_the_list_shows_a_removal_and_status_names_the_last_good_backup(make_lab, daemon):
     cook = Cook(lab := lab_with(daemon, make_lab, 1))

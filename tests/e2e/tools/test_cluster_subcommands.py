@@ -56,6 +56,7 @@ def test_cluster_subcommands_can_be_interrupted_and_repeated(make_lab):
     assert cook.run("node2", "cat /etc/pve/greeting") == b"kept\n"
 
 
+@pytest.mark.tier("release")
 def test_leave_can_be_repeated_after_its_local_mode_daemon_was_killed(make_lab):
     cook = Cook(make_lab(1, options=Options(sample=True)))
     cook.run("node1", "echo kept >/etc/pve/greeting && pmxcfs-ctl cluster create demo")
@@ -67,6 +68,7 @@ def test_leave_can_be_repeated_after_its_local_mode_daemon_was_killed(make_lab):
     assert cook.run("node1", "cat /etc/pve/greeting") == b"kept\n"
 
 
+@pytest.mark.tier("release")
 def test_unused_invitation_does_not_affect_quorum_and_can_be_revoked(
     make_lab,
 ):

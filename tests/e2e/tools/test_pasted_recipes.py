@@ -163,6 +163,7 @@ def test_a_node_without_quorum_is_not_taken_for_the_last_one_while_another_runs(
         wait_until_writable(cook)
 
 
+@pytest.mark.tier("release")
 def test_a_node_behind_a_router_that_only_answers_pings_is_not_silent(cook):
     conf = "/etc/corosync/corosync.conf"
     routed = "nodelist {\nnode {\nname: far\nnodeid: 9\nring0_addr: 10.97.0.1\n}\n}\n"
@@ -202,6 +203,7 @@ def test_a_member_that_has_lost_its_corosync_conf_is_not_taken_for_a_single_host
         cook.run("gamma", "mv /etc/lost/* /etc/corosync/")
 
 
+@pytest.mark.tier("release")
 def test_the_checks_recognise_each_side_of_a_partition(make_lab):
     """Like a firewall, the lab's partition drops pings, but lets ARP pass."""
     cook = Cook(lab := make_lab(3))
@@ -235,6 +237,7 @@ def test_the_checks_recognise_each_side_of_a_partition(make_lab):
     lab.down()
 
 
+@pytest.mark.tier("release")
 def test_a_forced_node_with_extra_votes_is_not_taken_for_the_healthy_side(make_lab):
     cook = Cook(lab := make_lab(3))
     check, *_ = steps_of("recovery.md", "End a network partition after forced quorum")
@@ -266,6 +269,7 @@ def test_a_purge_leaves_an_old_password_in_no_file(make_lab):
     lab.down()
 
 
+@pytest.mark.tier("release")
 def test_a_node_whose_database_was_replaced_by_a_valid_one_takes_the_others_copy(make_lab):
     cook = Cook(lab := make_lab(3))
     database = "/var/lib/pve-cluster/config.db"

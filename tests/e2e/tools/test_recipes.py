@@ -163,6 +163,7 @@ def test_last_database_copy_restores_the_cluster_on_a_spare_host(spare):
     carry_out(Cook(spare, after_change=judge), LAST_COPY)
 
 
+@pytest.mark.tier("release")
 @pytest.mark.lab_has("namespaces")
 def test_restored_node_does_not_join_the_sample_cluster_and_gives_advice(spare):
     cook = Cook(spare)

@@ -54,6 +54,7 @@ def test_a_dead_host_is_only_removed_together_with_the_dead_qdevice(lab):
     assert_writable_after_restart(cook)
 
 
+@pytest.mark.tier("release")
 def test_the_last_node_names_its_dead_qdevice_and_the_recipe_removes_it(lab):
     cook = Cook(lab)
     lab.kill("node2")

@@ -18,9 +18,8 @@ from tests.support.scenes.history import printed_commands
 pytestmark = [pytest.mark.lab_has("namespaces"), pytest.mark.usefixtures("nodes")]
 
 
-@pytest.mark.parametrize(
-    ("is_calm", "rounds"), [(True, 3), pytest.param(False, 4, marks=pytest.mark.tier("release"))]
-)
+@pytest.mark.tier("release")
+@pytest.mark.parametrize(("is_calm", "rounds"), [(True, 3), (False, 4)])
 def test_undo_restores_an_earlier_tree_or_reports_the_differences(lab, is_calm, rounds):
     assert all(map(shutil.which, TOOLS)), f"make setup installs {TOOLS}"
     with closing(Model(lab, seed=rounds, is_calm=is_calm)) as model:
