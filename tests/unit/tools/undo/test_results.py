@@ -515,6 +515,20 @@ def test_the_undo_of_a_removal_offers_the_revision_before_an_overwrite(node):
     assert (node.run(command)[0], node.files()[VM]) == (0, WITH_DISK)
 
 
+def test_the_plan_names_the_password_that_a_removed_user_leaves_behind(node):
+    node.save(b"user.cfg", b"user:bob@pve:1:0:\n")
+    node.save(b"priv/shadow.cfg", b"bob:y:\n")
+    moment = node.pause()
+    node.save(b"priv/shadow.cfg", b"ann:x:\nbob:y:\n")
+    node.save(b"user.cfg", b"user:ann@pve:1:0:\nuser:bob@pve:1:0:\n")
+    remark = (
+        "a later login of that name would get the secret that stays in priv/shadow.cfg: ann@pve"
+    )
+    assert remark in node.run("undo --dry-run user.cfg:ann@pve")[1]
+    both = f"undo --dry-run --since @{moment / 1000} user.cfg priv/shadow.cfg"
+    assert "later login" not in node.run(both)[1]
+
+
 def test_a_password_only_returns_with_its_user(node):
     logins = {
         b"user.cfg": b"user:ann@pve:1:0:\nuser:root@pam:1:0:\n",
