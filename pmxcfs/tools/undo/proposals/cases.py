@@ -97,6 +97,8 @@ def risks_of(difference: Difference, facts: Facts, request: Request) -> Iterator
         and (parts := _parts_not_understood(difference)) is not None
     ):
         yield warn(path, UndoReason.NOT_UNDERSTOOD, parts)
+    elif not _is_asked_for(path, request) and _is_removed_unknown_file(difference, facts):
+        yield warn(path, UndoReason.NOT_UNDERSTOOD)
     if kind_of(path).syntax is Syntax.USERS and difference.content:
         yield from _login_risks(difference, difference.content, facts, request)
     if reason := _mixed_authors(difference):
@@ -222,6 +224,16 @@ def _parts_not_understood(difference: Difference) -> list[str] | None:
     if not kind.reverts:  # nor is it known to be safe to remove a newer entry
         names += present.keys() - wanted.keys()
     return sorted(map(printable, names)) or None
+
+
+def _is_removed_unknown_file(difference: Difference, facts: Facts) -> bool:
+    """One that was renamed, or went with its directory, does not count. A wipe removes ``priv``."""
+    path, removal = difference.path, difference.goal.undone[-1]
+    is_removed = difference.present is ABSENT and isinstance(difference.goal.state, bytes)
+    if kind_of(path).module or not is_removed or removal.revision.target:
+        return False
+    of_directory = facts.timeline.paths.get(path.rpartition(b"/")[0] or b"priv", ())
+    return not any(x.after is ABSENT and x.action == removal.action for x in of_directory)
 
 
 def _login_risks(

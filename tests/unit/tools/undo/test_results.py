@@ -505,6 +505,19 @@ def test_a_period_brings_a_removed_entry_of_any_plain_file_back_as_restore_does(
     assert (status, node.files()[path].strip()) == (later != b"a", expected.strip())
 
 
+def test_a_period_only_brings_an_unknown_file_back_by_name_or_with_its_directory(node):
+    path = b"vendor/agent.cfg"
+    node.save(path, b"server = a\n")
+    since = f"--since @{node.pause() / 1000}"
+    node.do(Delete(path))
+    [command] = printed_commands(refused(node, since))
+    assert (node.run(command)[0], path in node.files()) == (0, True)
+    since = f"--since @{node.pause() / 1000}"
+    node.do(Delete(path))
+    node.do(Delete(b"vendor"))
+    assert (node.run(f"undo --yes {since}")[0], path in node.files()) == (0, True)
+
+
 def test_the_undo_of_a_removal_offers_the_revision_before_an_overwrite(node):
     by_proxmox(node, WITH_DISK)
     node.pause()
