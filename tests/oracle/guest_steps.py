@@ -252,7 +252,8 @@ def allocate(history, vmid=None):
     is_file = _format(history, storage)
     name = f"vm-{vmid}-disk-{20 + len(history.steps)}{'.qcow2' if is_file else ''}"
     parameters = {"node": NODE, "storage": storage, "vmid": vmid, "filename": name, "size": "1M"}
-    history.call("Storage::Content", "create", parameters)
+    # With volume chains, LVM would default to qcow2, and change the name.
+    history.call("Storage::Content", "create", parameters | (is_file or {"format": "raw"}))
     return f"{storage}:{vmid}/{name}" if is_file else f"{storage}:{name}"
 
 

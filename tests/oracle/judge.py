@@ -451,9 +451,10 @@ class Case:
         """
         if not self.next_command:
             return True
-        _, name = unit
+        path, name = unit
         names = (self._path_of(unit), f":{name}")
-        return any(word == name or word.endswith(names) for word in self.next_command)
+        is_named_guest = path == "guest" and name in self.next_command  # not its HA resource
+        return is_named_guest or any(word.endswith(names) for word in self.next_command)
 
 
 class HostCase(Case):
