@@ -452,9 +452,11 @@ class Case:
         if not self.next_command:
             return True
         path, name = unit
-        names = (self._path_of(unit), f":{name}")
-        is_named_guest = path == "guest" and name in self.next_command  # not its HA resource
-        return is_named_guest or any(word.endswith(names) for word in self.next_command)
+        if any(word.endswith(self._path_of(unit)) for word in self.next_command):
+            return True
+        if path == "guest":  # its HA resource and its pool membership have the same name
+            return name in self.next_command
+        return any(word.endswith(f":{name}") for word in self.next_command)
 
 
 class HostCase(Case):

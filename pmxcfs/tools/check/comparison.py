@@ -9,7 +9,7 @@ from typing import Final
 from pmxcfs.core.pve import storages
 from pmxcfs.core.pve.answers import Verdicts
 from pmxcfs.core.pve.files import STORAGES
-from pmxcfs.core.pve.guests import Asset, guest_at, is_same_guest
+from pmxcfs.core.pve.guests import Asset, guest_at, guest_of, is_same_guest
 from pmxcfs.core.pve.needs import Configuration
 from pmxcfs.core.pve.sections import by_name
 from pmxcfs.tools.check.inventory import Inventory
@@ -223,10 +223,14 @@ class Comparison:
             self.before = Configuration({**present, **revisions}, context.members)
 
     def is_another_guest(self, vmid: int) -> bool:
-        """Whether a VMID has passed to another guest since the plan's content was written."""
+        """Whether a VMID may have passed to another guest since the plan's content was written."""
         if vmid in self.context.replaced:
             return True
-        return is_same_guest(self.origin.guest(vmid), self.after.guest(vmid)) is False
+        old, new = self.origin.guest(vmid), self.after.guest(vmid)
+        is_same = is_same_guest(old, new)
+        if is_same is None:  # a fragment without any disk or identity may be any guest's
+            return bool(guest_of(old).marks) and not guest_of(new).marks
+        return not is_same
 
     def is_later_guest(self, vmid: int) -> bool:
         """Whether a guest did not exist when the plan's content was written."""

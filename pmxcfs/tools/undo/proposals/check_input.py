@@ -1,6 +1,6 @@
 """Tells the result check what the history knows about the changes of an undo."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import cache, cached_property, partial
 from typing import Final
@@ -13,8 +13,15 @@ from pmxcfs.tools.planner.decisions import Decision
 from pmxcfs.tools.planner.plan import FileChange, Files, files_after, places_of
 from pmxcfs.tools.settling.settle import Draft
 from pmxcfs.tools.settling.substitutes import cut_off_assets
-from pmxcfs.tools.settling.vmids import last_creation, without_earlier_guests
-from pmxcfs.tools.timeline.recorded import ABSENT, BeforeRevision, TargetState, ToRevision
+from pmxcfs.tools.settling.vmids import last_creation, last_destruction, without_earlier_guests
+from pmxcfs.tools.timeline.recorded import (
+    ABSENT,
+    BeforeRevision,
+    TargetState,
+    Timeline,
+    ToRevision,
+    Transition,
+)
 from pmxcfs.tools.undo.proposals.differences import Difference, Facts, Request, guest_changes
 
 DUPLICATES: Final = (Finding.DUPLICATE_IDENTITY, Finding.DUPLICATE_VOLUME)
@@ -62,7 +69,7 @@ class Period:
             difference.path,
             difference.last_text,
             difference.goal.undone[-1].revision.number,
-            lambda vmid: self._creations.get(vmid, 0),
+            lambda vmid: max(self._creations.get(vmid, 0), self._destructions.get(vmid, 0)),
         )
 
     def _cut_off(self, difference: Difference) -> set[Asset]:
@@ -91,13 +98,22 @@ class Period:
     @cached_property
     def _creations(self) -> Mapping[int, int]:
         """The revision in which each VMID was last taken by a new guest."""
-        creations: dict[int, int] = {}
+        return self._last_by_vmid(last_creation)
+
+    @cached_property
+    def _destructions(self) -> Mapping[int, int]:
+        return self._last_by_vmid(last_destruction)
+
+    def _last_by_vmid(
+        self, find: Callable[[Timeline, Sequence[Transition]], int]
+    ) -> dict[int, int]:
+        found: dict[int, int] = {}
         for goal in self._goals:
             is_concerned = any(ABSENT in (each.before, each.after) for each in goal.undone)
             if is_concerned and (guest := parse_guest_path(goal.path)):
-                created = last_creation(self._timeline, guest_changes(goal, self._timeline))
-                creations[guest.vmid] = max(created, creations.get(guest.vmid, 0))
-        return {vmid: number for vmid, number in creations.items() if number}
+                number = find(self._timeline, guest_changes(goal, self._timeline))
+                found[guest.vmid] = max(number, found.get(guest.vmid, 0))
+        return {vmid: number for vmid, number in found.items() if number}
 
     def _reused_vmids(self, after: Files) -> set[int]:
         if not self._creations:

@@ -62,6 +62,13 @@ def test_a_later_guest_gets_nothing_that_was_made_for_its_vmid():
     assert files[VM] == another_vm()
 
 
+def test_a_fragment_that_stays_may_be_a_later_guest_and_gets_no_references():
+    backup = {VM: vm(), "firewall/100.fw": "[RULES]\n", "ha/resources.cfg": "vm: 100\n"}
+    present = {VM: "cores: 1\n", "ha/resources.cfg": "", "firewall/cluster.fw": ""}
+    _, plan = restored(present, backup, volumes=[])
+    assert (plan.changes, "meant_for_another" in reasons(plan.failures)) == ([], True)
+
+
 def test_a_later_guest_gets_nothing_from_the_last_revision_of_an_emptied_file():
     history = {b"ha/resources.cfg": past("ha/resources.cfg", "vm: 100\n", changed=3)}
     facts = {"files": history, "guests": {100: past(VM, "", created=5)}}

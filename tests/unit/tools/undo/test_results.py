@@ -518,6 +518,23 @@ def test_a_period_only_brings_an_unknown_file_back_by_name_or_with_its_directory
     assert (node.run(f"undo --yes {since}")[0], path in node.files()) == (0, True)
 
 
+@pytest.mark.parametrize(
+    ("path", "text"),
+    [
+        (b"jobs.cfg", b"vzdump: job\n\tvmid 100\n"),
+        (b"ha/rules.cfg", b"node-affinity: home\n\tnodes a\n\tresources vm:100\n"),
+    ],
+)
+def test_the_only_entry_of_a_file_does_not_return_without_its_purged_guest(node, path, text):
+    by_proxmox(node, guest())
+    node.save(path, text)
+    moment = node.pause()
+    by_proxmox(node, b"lock: destroyed\n")
+    node.save(path, b"")
+    by_proxmox(node, None)
+    assert "refer to something that is not available" in refused(node, f"--since @{moment / 1000}")
+
+
 def test_the_undo_of_a_removal_offers_the_revision_before_an_overwrite(node):
     by_proxmox(node, WITH_DISK)
     node.pause()
