@@ -154,6 +154,13 @@ def needs_of_guest(path: bytes, text: bytes) -> AbstractSet[Need]:
     return needs
 
 
+def storages_of_volumes(path: bytes, text: bytes) -> set[Need]:
+    """Return what a guest needs to reach all its volumes, also unused ones and its snapshots'."""
+    node, types = path.split(b"/")[1], _CONTENT_OF_DISK[references.resource_type(path)]
+    names = {x.partition(":")[0] for x in guest_of(text).volumes if not x.startswith("/")}
+    return {Need(STORAGE, name.encode(), node, types) for name in names}
+
+
 def needs_of_entry(path: bytes, name: bytes, text: bytes) -> set[Need]:
     """Return what a job, a rule, a permission or another entry refers to."""
     needs = {Need(GUEST, b"%d" % vmid) for vmid in guests_of(path, name, text)}

@@ -30,6 +30,7 @@ from pmxcfs.core.pve.needs import (
     Need,
     needs_of_entry,
     needs_of_guest,
+    storages_of_volumes,
 )
 from pmxcfs.core.pve.sections import Section
 from pmxcfs.core.terminal.output import printable
@@ -123,6 +124,11 @@ def _of_guest(trees: Comparison, vmid: int, deprived: _Deprived) -> Iterator[Dec
             yield Kind.EFFECT.of(vmid, Finding.CANNOT_START, [name_of_need(need)])
         elif not is_old and (trees.origin.provides(need) or not trees.context.is_newer):
             yield Kind.WARNING.of(vmid, Finding.REFERENCE_BROKEN, [name_of_need(need)])
+    if STORAGES in trees.paths and not trees.context.is_newer:
+        old, new = (storages_of_volumes(path, x.guest(vmid)) for x in (trees.before, trees.after))
+        for need in sorted(old & new):
+            if trees.before.provides(need) and not trees.after.provides(need):
+                deprived[_definition_of(trees, need), Finding.STORAGE_TAKEN].append(str(vmid))
 
 
 def _of_entry(trees: Comparison, entry: EntryName, deprived: _Deprived) -> Iterator[Decision]:

@@ -75,6 +75,16 @@ def test_a_later_guest_gets_nothing_from_the_last_revision_of_an_emptied_file():
     assert restored({VM: another_vm(), "ha/resources.cfg": ""}, {}, **facts)[1].changes == []
 
 
+@pytest.mark.parametrize(
+    "use", [{"unused0": "usb:100/a.raw"}, {"sections": "\n[old]\nsata0: usb:100/a.raw\n"}]
+)
+def test_a_storage_stays_available_for_an_unused_disk_and_for_a_snapshot(use):
+    old = f"{TANK}dir: usb\n\tpath /usb\n\tcontent iso\n"
+    present = {VM: vm(**use), "storage.cfg": old.replace("iso", "images,iso")}
+    _, plan = restored(present, {"storage.cfg": old}, "storage.cfg")
+    assert (plan.changes, reasons(plan.failures)) == ([], {"storage_taken"})
+
+
 def test_a_storage_keeps_the_content_type_that_a_newer_container_needs():
     old = TANK.replace("\n\n", "\n\tcontent images\n")
     present = {
