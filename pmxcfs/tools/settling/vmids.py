@@ -33,29 +33,22 @@ def last_creation(timeline: Timeline, changes: Sequence[Transition]) -> int:
     return created
 
 
-def last_destruction(timeline: Timeline, changes: Sequence[Transition]) -> int:
-    """Return the revision in which Proxmox VE has last destroyed a VMID's guest, or else 0."""
-    removals = (each for each in changes if each.after is ABSENT)
-    destructions = (x for x in removals if lock_of(timeline.text_of(x.before)) == "destroyed")
-    return max((each.revision.number for each in destructions), default=0)
-
-
 def without_earlier_guests(
-    path: bytes, revision: bytes, lost_at: int, ended_at: Callable[[int], int]
+    path: bytes, revision: bytes, lost_at: int, created_at: Callable[[int], int]
 ) -> bytes:
-    """Return a lost file's last revision without what it had for guests that have since ended.
+    """Return a lost file's last revision without what it had for VMIDs that were reused since.
 
     Args:
         path: the file's path.
         revision: its last content.
         lost_at: the revision that has removed or emptied it.
-        ended_at: returns the last revision that shows the end of an earlier guest with a VMID.
+        created_at: returns the ``last_creation`` of a VMID.
     """
     if owner := guest_owning(path):
-        return b"" if ended_at(owner) > lost_at else revision
+        return b"" if created_at(owner) > lost_at else revision
     outdated = [
         name
         for name, text in entries_of(path, revision).items()
-        if any(ended_at(vmid) > lost_at for vmid in guests_of(path, name, text))
+        if any(created_at(vmid) > lost_at for vmid in guests_of(path, name, text))
     ]
     return with_entries(path, revision, dict.fromkeys(outdated))

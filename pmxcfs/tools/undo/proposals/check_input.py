@@ -1,10 +1,11 @@
 """Tells the result check what the history knows about the changes of an undo."""
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import cache, cached_property, partial
 from typing import Final
 
+from pmxcfs.core.pve.entries import entries_of, guests_of, has_entries, with_entries
 from pmxcfs.core.pve.guests import Asset, guest_of
 from pmxcfs.core.pve.succession import Succession
 from pmxcfs.core.tree.guests import parse_guest_path
@@ -13,15 +14,8 @@ from pmxcfs.tools.planner.decisions import Decision
 from pmxcfs.tools.planner.plan import FileChange, Files, files_after, places_of
 from pmxcfs.tools.settling.settle import Draft
 from pmxcfs.tools.settling.substitutes import cut_off_assets
-from pmxcfs.tools.settling.vmids import last_creation, last_destruction, without_earlier_guests
-from pmxcfs.tools.timeline.recorded import (
-    ABSENT,
-    BeforeRevision,
-    TargetState,
-    Timeline,
-    ToRevision,
-    Transition,
-)
+from pmxcfs.tools.settling.vmids import last_creation, without_earlier_guests
+from pmxcfs.tools.timeline.recorded import ABSENT, BeforeRevision, TargetState, ToRevision
 from pmxcfs.tools.undo.proposals.differences import Difference, Facts, Request, guest_changes
 
 DUPLICATES: Final = (Finding.DUPLICATE_IDENTITY, Finding.DUPLICATE_VOLUME)
@@ -53,7 +47,7 @@ class Period:
             self._facts.ask(present, after),
             members=self._facts.members,
             origin=self._origin,
-            last={each.path: self.last_revision(each) for each in written},
+            last={each.path: self._still_in_effect(each, after) for each in written},
             later_volumes=self._volumes_named_since(written),
             replaced=self._reused_vmids(after),
             unnamed={vmid for vmid, each in guests.items() if each.path not in self._named},
@@ -69,8 +63,18 @@ class Period:
             difference.path,
             difference.last_text,
             difference.goal.undone[-1].revision.number,
-            lambda vmid: max(self._creations.get(vmid, 0), self._destructions.get(vmid, 0)),
+            lambda vmid: self._creations.get(vmid, 0),
         )
+
+    def _still_in_effect(self, difference: Difference, after: Files) -> bytes:
+        """A file that is empty may have lost its last entries together with their guests."""
+        path, last = difference.path, self.last_revision(difference)
+        if difference.present is ABSENT or difference.text.strip() or not has_entries(path):
+            return last
+        gone = places_of(self._origin).keys() - places_of(after).keys()
+        named = {x: guests_of(path, x, text) for x, text in entries_of(path, last).items()}
+        purged = [name for name, vmids in named.items() if vmids and vmids <= gone]
+        return with_entries(path, last, dict.fromkeys(purged))
 
     def _cut_off(self, difference: Difference) -> set[Asset]:
         path, guest = difference.path, difference.guest
@@ -98,22 +102,13 @@ class Period:
     @cached_property
     def _creations(self) -> Mapping[int, int]:
         """The revision in which each VMID was last taken by a new guest."""
-        return self._last_by_vmid(last_creation)
-
-    @cached_property
-    def _destructions(self) -> Mapping[int, int]:
-        return self._last_by_vmid(last_destruction)
-
-    def _last_by_vmid(
-        self, find: Callable[[Timeline, Sequence[Transition]], int]
-    ) -> dict[int, int]:
-        found: dict[int, int] = {}
+        creations: dict[int, int] = {}
         for goal in self._goals:
             is_concerned = any(ABSENT in (each.before, each.after) for each in goal.undone)
             if is_concerned and (guest := parse_guest_path(goal.path)):
-                number = find(self._timeline, guest_changes(goal, self._timeline))
-                found[guest.vmid] = max(number, found.get(guest.vmid, 0))
-        return {vmid: number for vmid, number in found.items() if number}
+                created = last_creation(self._timeline, guest_changes(goal, self._timeline))
+                creations[guest.vmid] = max(created, creations.get(guest.vmid, 0))
+        return {vmid: number for vmid, number in creations.items() if number}
 
     def _reused_vmids(self, after: Files) -> set[int]:
         if not self._creations:

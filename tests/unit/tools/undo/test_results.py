@@ -525,11 +525,12 @@ def test_a_period_only_brings_an_unknown_file_back_by_name_or_with_its_directory
         (b"ha/rules.cfg", b"node-affinity: home\n\tnodes a\n\tresources vm:100\n"),
     ],
 )
-def test_the_only_entry_of_a_file_does_not_return_without_its_purged_guest(node, path, text):
+@pytest.mark.parametrize("steps", [[b"lock: destroyed\n"], []], ids=["purged", "by hand"])
+def test_the_only_entry_of_a_file_does_not_return_without_its_guest(node, path, text, steps):
     by_proxmox(node, guest())
     node.save(path, text)
     moment = node.pause()
-    by_proxmox(node, b"lock: destroyed\n")
+    by_proxmox(node, *steps)
     node.save(path, b"")
     by_proxmox(node, None)
     assert "refer to something that is not available" in refused(node, f"--since @{moment / 1000}")
