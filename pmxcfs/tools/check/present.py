@@ -15,6 +15,7 @@ from functools import cache, cached_property
 from typing import Final, NamedTuple
 
 from pmxcfs.core.pve import references, storages
+from pmxcfs.core.pve.answers import Dropped
 from pmxcfs.core.pve.entries import with_entries
 from pmxcfs.core.pve.files import (
     HA_RESOURCES,
@@ -194,7 +195,7 @@ class PresentTree:
         others = {path: text for path, text in self.files.items() if path not in paths}
         own = {path: self.files[path] for path in paths if path in self.files}
         invalid = [*self._invalid(own)]
-        found = [*self._of_units(others), *self._of_keys(paths)]
+        found = [*self._of_units(others), *self._of_keys(paths), *self._of_dropped_storages(paths)]
         if others and not {CLUSTER_FIREWALL, *DEFINED_IN.values()}.isdisjoint(paths):
             unasked = PresentTree(self.files, Evidence(Context(members=self._context.members)))
             found += (x for x in unasked._of_units(own) if self.path_of(x.unit) not in paths)
@@ -231,6 +232,7 @@ class PresentTree:
         else:
             others = {path: text for path, text in files.items() if path not in paths}
             remaining = [*tree._of_units(others), *tree._of_keys(paths)]
+            remaining += tree._of_dropped_storages(paths)
         new = (x for x in remaining if x.unit == cause and x.decision not in self._decisions)
         # What was unreadable or empty may have hidden other damage. A guest's disk hides none.
         is_worse = damage.harm in _OF_DISKS and any(new)
@@ -319,6 +321,20 @@ class PresentTree:
                 lines = (f"line {x.line}: {x.reason}" if x.line else x.reason for x in errors)
                 place = printable(path) + (f", line {errors[0].line}" if errors[0].line else "")
                 yield Damage.of(guest.vmid if guest else path, Harm.INVALID, lines, place=place)
+
+    def _of_dropped_storages(self, paths: Collection[bytes]) -> Iterator[Damage]:
+        """If storage.cfg itself is not checked, a storage may be silent because it is invalid."""
+        read, entries = self._context.read, self._tree.entries(STORAGES)
+        if STORAGES in paths or read is None or not self._context.inventory.has_proxmox:
+            return
+        for vmid, path in ((x, path) for x, path in self._guests.items() if path in paths):
+            for name in sorted({*map(storage_of, self._attached(vmid))} & entries.keys()):
+                if self._context.inventory.listing(node_of(path), name) is not None:
+                    continue
+                errors = read({STORAGES: entries[name]}).get(STORAGES, ())
+                if any(each.dropped is Dropped.UNIT for each in errors):
+                    lack = [f"Proxmox VE cannot parse storage {printable(name)}"]
+                    yield Damage.of(vmid, Harm.CANNOT_START, lack, (EntryName(STORAGES, name),))
 
     # What the result check says
 

@@ -57,7 +57,8 @@ def last_intact(
     """Return the index of the newest version that is no remnant. ``versions`` are oldest first."""
     intact = 0
     for index, text in enumerate(versions[1:], 1):
-        if text == versions[intact] or not _is_remnant(path, text, versions[intact], is_orphaned):
+        earlier = versions[intact]
+        if text == earlier or not _is_remnant(path, text, earlier, is_orphaned, versions[-1]):
             intact = index
     return intact
 
@@ -86,7 +87,7 @@ def cut_off_assets(path: bytes, versions: Sequence[bytes], is_orphaned: IsOrphan
         assets -= guest_of(text).assets
         lost = guest_of(earlier).assets - guest_of(text).assets
         may_be_accident = bool(lost) and not _may_be_deliberate(text, earlier)
-        if may_be_accident and _is_remnant(path, text, earlier, is_orphaned):
+        if may_be_accident and _is_remnant(path, text, earlier, is_orphaned, text):
             assets |= lost
     return assets
 
@@ -99,7 +100,9 @@ def _may_be_deliberate(text: bytes, earlier: bytes) -> bool:
     return removed.startswith(b"[") or (b"\n" not in removed and b"\n[" not in text)
 
 
-def _is_remnant(path: bytes, text: bytes, earlier: bytes, is_orphaned: IsOrphaned) -> bool:
+def _is_remnant(
+    path: bytes, text: bytes, earlier: bytes, is_orphaned: IsOrphaned, newest: bytes
+) -> bool:
     """Whether a version lacks parts of an earlier one that no save by Proxmox VE would drop."""
     if not text.strip():  # Proxmox VE empties other files when it deletes their only entry
         return bool(parse_guest_path(path) or pair_of(path)) or path == USERS
@@ -107,14 +110,16 @@ def _is_remnant(path: bytes, text: bytes, earlier: bytes, is_orphaned: IsOrphane
     if is_beginning and earlier[len(text) :].strip() and not text.endswith(b"\n"):
         return True  # it ends within a line
     if parse_guest_path(path):
-        return _is_remnant_of_guest(text, earlier, is_orphaned)
+        return _is_remnant_of_guest(text, earlier, is_orphaned, newest)
     if has_entries(path):
         return _is_remnant_of_entries(path, text, earlier)
     old, new = ({*filter(is_significant, each.split(b"\n"))} for each in (earlier, text))
     return len(old) > 1 and len(new) < len(old) and old.isdisjoint(new)
 
 
-def _is_remnant_of_guest(text: bytes, earlier: bytes, is_orphaned: IsOrphaned) -> bool:
+def _is_remnant_of_guest(
+    text: bytes, earlier: bytes, is_orphaned: IsOrphaned, newest: bytes
+) -> bool:
     old, new = guest_of(earlier), guest_of(text)
     if old.lock in PLACEHOLDER_LOCKS or new.lock in PLACEHOLDER_LOCKS:
         return False
@@ -126,7 +131,9 @@ def _is_remnant_of_guest(text: bytes, earlier: bytes, is_orphaned: IsOrphaned) -
         """A disk that was switched to a copy, or whose storage was renamed, is not lost."""
         is_own = is_orphaned(volume)
         is_mistyped = any(x.partition(":")[2] == volume.partition(":")[2] for x in on_storages)
-        may_be_copy = is_device(volume) or (is_own is None and not is_mistyped)
+        # A copy may since have been deleted, or moved on, by a regular save.
+        is_gone = volume not in guest_of(newest).volumes and is_same_guest(text, newest)
+        may_be_copy = is_device(volume) or ((is_own is None or bool(is_gone)) and not is_mistyped)
         return bool(is_own) or (may_be_copy and not is_replaced)
 
     on_storages = [each for each in old.volumes if not is_device(each)]

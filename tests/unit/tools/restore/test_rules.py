@@ -189,6 +189,24 @@ def test_a_pending_change_that_may_have_been_reverted_is_left_to_undo():
     assert (plan.changes, advised(plan)) == ([], [f"undo --before 7 --force /etc/pve/{VM}"])
 
 
+def test_a_switch_to_a_copy_that_was_later_deleted_is_no_accident():
+    texts = [vm(sata0=SECOND), vm(sata0="tank:vm-100-disk-2"), vm(cores=2)]
+    earlier = tuple(past(VM, text, changed=n) for n, text in [(5, texts[1]), (3, texts[0])])
+    history = {100: past(VM, texts[2], earlier=earlier)}
+    files, plan = restored({VM: vm(cores=3)}, {VM: vm()}, guests=history, volumes=[DISK, SECOND])
+    assert (files[VM], plan.failures) == (vm(), [])
+
+
+@pytest.mark.parametrize("key", ["pool", "pol"])
+def test_a_guest_is_not_repaired_while_proxmox_drops_its_storage(key):
+    def read(files):
+        return {path: [Complaint(2, "missing")] * (b"pol " in x) for path, x in files.items()}
+
+    present = {VM: vm(cores=2), "storage.cfg": STORAGES.replace("\tpool", f"\t{key}")}
+    files, plan = restored(present, {VM: vm()}, "100", volumes=[], offline=["tank"], read=read)
+    assert (files[VM], bool(plan.failures)) == (vm(), key == "pol")
+
+
 def test_the_plan_says_that_it_leaves_a_remnant_out():
     files, plan = restored({}, {VM: vm()}, guests={100: past(VM, "onboot: 1\n")}, volumes=[DISK])
     assert (files[VM], plan.failures) == (vm(), [])
