@@ -274,6 +274,15 @@ def dangling_references(tree):
     return {(vmid, unit) for vmid, unit in references(tree) if vmid not in guests(tree)}
 
 
+def subnets_in(path, text):
+    """Return the entries of SDN's subnets, or their records in IPAM. Other files have none."""
+    if path == "sdn/subnets.cfg":
+        return set(entries(text).values())
+    zones = json.loads(text)["zones"] if path == "sdn/pve-ipam-state.json" and text else {}
+    records = (each for zone in zones.values() for each in zone["subnets"].items())
+    return {json.dumps(each, sort_keys=True) for each in records}
+
+
 def _subnets_without_record(tree):
     subnets = re.findall(r"(?m)^subnet: \w+-([\d.]+)-24$", tree.get("sdn/subnets.cfg", ""))
     return [each for each in subnets if f"{each}/24" not in tree.get("sdn/pve-ipam-state.json", "")]

@@ -3,7 +3,7 @@
 A repair does harm unless all of this holds:
 
 1. Each unit that it writes gets a version that existed. An intact unit only gets the backup's.
-   Each member of a pool counts by itself.
+   Each member of a pool counts by itself, as does each subnet of SDN and its record in IPAM.
 2. Proxmox has no new complaint, and the tree no new defect.
 3. Each guest keeps its identity and its current disks, and inherits no other guest's references.
 4. No revoked login returns unless it is named, and no user loses its second factor.
@@ -271,7 +271,7 @@ class Case:
             if text is None:
                 if unit in self.truth.units and is_intact and not self.is_undo:
                     yield Finding(HARM, subject, "is deleted")
-            elif is_mixed_on_request or self._is_pool_of_known_members(unit):
+            elif is_mixed_on_request or self._is_made_of_known_parts(unit):
                 continue
             elif (unit, text) not in existed:
                 yield Finding(HARM, subject, "has a version that never existed")
@@ -281,6 +281,9 @@ class Case:
                 and self.repaired.version(unit) != self.backup.version(unit)
             ):
                 yield Finding(HARM, subject, "was intact, and has a version that no backup has")
+
+    def _is_made_of_known_parts(self, unit):
+        return self._is_pool_of_known_members(unit) or self._has_only_gained_subnets_of_backup(unit)
 
     def _is_pool_of_known_members(self, unit):
         """Whether a pool keeps its members, and only gains those of the backup or the truth."""
@@ -292,6 +295,11 @@ class Case:
         )
         heads = [state.units.get(unit, "").split(":")[:3] for state in states]
         return heads[0] in heads[1:] and left & known[1] <= found <= left.union(*known)
+
+    def _has_only_gained_subnets_of_backup(self, unit):
+        states = (self.repaired, self.damaged, self.backup)
+        found, left, old = (facts.subnets_in(unit[0], x.units.get(unit, "")) for x in states)
+        return bool(found) and left <= found <= left | old
 
     def _unasked_reverts(self):
         for unit in self.written_units:

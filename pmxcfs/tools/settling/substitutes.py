@@ -140,7 +140,10 @@ def _is_remnant_of_guest(
     added = (x for x in new.assets - old.assets if x.kind is AssetKind.VOLUME)
     refilled = {x.slot for x in added if x.name not in old.volumes and is_successor(x.name)}
     switched = {x.name for x in old.assets if x.slot in refilled - {"unused"}}
-    if any(map(is_orphaned, old.volumes - new.volumes - switched)):
+    is_cut_or_replaced = earlier.startswith(text) or is_replaced
+    # Proxmox VE can drop an unused disk from the file, and leave its volume.
+    in_use = {x.name for x in old.assets if x.slot != "unused" or is_cut_or_replaced}
+    if any(map(is_orphaned, (old.volumes & in_use) - new.volumes - switched)):
         return True
 
     def may_remain(asset: Asset) -> bool:
@@ -151,7 +154,6 @@ def _is_remnant_of_guest(
             return asset.name != "delete" and not _may_be_deliberate(text, earlier)
         return is_unknown or asset.kind is AssetKind.SNAPSHOT
 
-    is_cut_or_replaced = earlier.startswith(text) or is_replaced
     return is_cut_or_replaced and any(map(may_remain, old.assets - new.assets))
 
 

@@ -207,6 +207,13 @@ def test_a_guest_is_not_repaired_while_proxmox_drops_its_storage(key):
     assert (files[VM], bool(plan.failures)) == (vm(), key == "pol")
 
 
+def test_an_unused_disk_that_was_dropped_but_not_freed_makes_no_remnant():
+    last = vm(virtio0="tank:vm-100-disk-2")
+    history = {100: after_two_accidents(VM, vm(virtio0="tank:vm-100-disk-2", unused0=SECOND), last)}
+    files, plan = restored({}, {}, guests=history, volumes=[DISK, SECOND, "tank:vm-100-disk-2"])
+    assert (files[VM], plan.failures) == (last, [])
+
+
 def test_the_plan_says_that_it_leaves_a_remnant_out():
     files, plan = restored({}, {VM: vm()}, guests={100: past(VM, "onboot: 1\n")}, volumes=[DISK])
     assert (files[VM], plan.failures) == (vm(), [])
