@@ -141,8 +141,9 @@ def test_a_gap_hides_only_the_states_inside_it(node, unrecorded, monkeypatch):
     node.flush()
     after = node.pause()
 
-    assert node.undone(b"", b"changed", since=before, is_exact=True) == {
-        **{name: b"old " + name for name in (b"changed", b"removed", b"earlier")},
+    names = (b"changed", b"removed", b"earlier")
+    assert node.undone(b"", *names, since=before, is_exact=True) == {
+        **{name: b"old " + name for name in names},
         b"new": "remove",
     }
     assert node.undone(b"", since=inside) == dict.fromkeys(
