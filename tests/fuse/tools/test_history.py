@@ -185,14 +185,14 @@ def test_undo_to_a_time_before_the_history_restores_only_removed_files(tmp_path)
     ctl = Ctl(daemon)
     try:
         daemon.start("--local", "--history", "0")
-        shell(ctl, "echo old >removed; echo old >changed")
+        shell(ctl, "echo 'keyboard: de' >datacenter.cfg; echo old >changed")
         assert daemon.stop() == 0
         daemon.start("--local")
-        shell(ctl, "rm removed; echo new >changed; echo new >made")
+        shell(ctl, "rm datacenter.cfg; echo new >changed; echo new >made")
         said = ctl.run("undo", "--yes", "--exact", "--since", "yesterday", status=1).stdout
         assert "start of the history: pmxcfs-ctl undo --since '2" in said
-        texts = [(ctl.mount / name).read_text() for name in ("removed", "changed", "made")]
-        assert texts == ["old\n", "new\n", "new\n"]
+        texts = [(ctl.mount / name).read_text() for name in ("datacenter.cfg", "changed", "made")]
+        assert texts == ["keyboard: de\n", "new\n", "new\n"]
     finally:
         daemon.kill()
         daemon.detach()
