@@ -196,7 +196,10 @@ class _Check:
         node = node_of(self._trees.after.places[vmid])
         reported = guest_of(self._trees.before.guest(vmid)).volumes
         for storage in {*self._trees.after.sections(STORAGES), b"local"}:
-            for volume in self._inventory.owned_by(node, storage, vmid):
+            inventory = self._inventory
+            if storage in self._moving_storages and inventory.listing(node, storage) is None:
+                inventory = self._trees.context.planned  # the plan repairs its definition
+            for volume in inventory.owned_by(node, storage, vmid):
                 if self._holders.get(volume) or volume in reported or _is_archive(volume):
                     continue
                 if self._is_later(node, volume):

@@ -303,9 +303,11 @@ class Guests:
 
     def _unrecorded_tasks(self, vmid: int) -> list[str]:
         """Return the tasks since the backup whose result no version of the guest's file shows."""
-        if guest_of(self.current(vmid)).disks or guest_of(self.past(vmid).previous).disks:
+        current, in_backup = self.current(vmid), self.in_backup(vmid) or b""
+        is_own = guest_of(current).disks and is_same_guest(current, in_backup) is not False
+        if is_own or guest_of(self.past(vmid).previous).disks:
             return []
-        snapshots = guest_of(self.in_backup(vmid) or b"").snapshots
+        snapshots = guest_of(in_backup).snapshots
         return unlisted_changes(self._observed.tasks.get(vmid, ()), has_snapshots=bool(snapshots))
 
     def _is_plain_change(self, vmid: int) -> bool:

@@ -7,7 +7,16 @@ import pytest
 
 from pmxcfs.core.pve.answers import Complaint
 from tests.support.scenes.plans import reasons, said_by
-from tests.unit.tools.restore.scene import DISK, STORAGES, VM, advised, past, restored, vm
+from tests.unit.tools.restore.scene import (
+    DISK,
+    STORAGES,
+    VM,
+    advised,
+    another_vm,
+    past,
+    restored,
+    vm,
+)
 
 SECOND = "tank:vm-100-disk-1"
 ROOT = "user:root@pam:1:0::::::\n"
@@ -212,6 +221,20 @@ def test_an_unused_disk_that_was_dropped_but_not_freed_makes_no_remnant():
     history = {100: after_two_accidents(VM, vm(virtio0="tank:vm-100-disk-2", unused0=SECOND), last)}
     files, plan = restored({}, {}, guests=history, volumes=[DISK, SECOND, "tank:vm-100-disk-2"])
     assert (files[VM], plan.failures) == (last, [])
+
+
+def test_a_newer_disk_is_found_on_a_storage_that_the_same_plan_repairs():
+    present = {VM: "", "storage.cfg": STORAGES.replace("\tpool", "\tpol")}
+    facts = {"volumes": [], "offline": ["tank"], "recorded": [DISK], "planned": [DISK, SECOND]}
+    files, plan = restored(present, {VM: vm()}, "100", "storage.cfg", **facts)
+    assert (files[VM], "asset_lost" in reasons(plan.failures)) == ("", True)
+
+
+def test_a_copy_of_another_guest_does_not_hide_a_snapshot_in_the_task_log():
+    other = {VM.replace("100", "101"): another_vm(101)}
+    facts = {"volumes": [DISK, "tank:vm-101-disk-0"], "tasks": {100: ["qmsnapshot"]}}
+    _, plan = restored(other | {VM: another_vm(101)}, other | {VM: vm()}, "100", **facts)
+    assert (plan.changes, "snapshots_changed" in reasons(plan.failures)) == ([], True)
 
 
 def test_the_plan_says_that_it_leaves_a_remnant_out():
