@@ -163,7 +163,7 @@ CI_LANES = (
 )
 """Two lanes keep two cores busy, since tests often wait for timeouts.
 
-"e2e", "package" and "machines" compile the daemon again unless "bare" has built it before.
+"e2e" and "package" compile the daemon again unless "bare" has built it before.
 """
 
 SUITES = {
