@@ -166,7 +166,7 @@ class Case:
         self.repaired = State(repaired, truth["volumes"], complaints)
         self.has_history = has_history
         self.is_undo = any(command[0] == "undo" for command in commands)
-        self.next_command = commands[1] if len(commands) > 1 else None
+        self.next_command = commands[-1] if commands[-1] != commands[0] else None
         self.words = [word for command in commands for word in command]
         self.same_guests = dict(truth["identities"].items() & backup["identities"].items()).keys()
         self.damaged_units = _differences(self.truth, self.damaged) - MEANT

@@ -70,6 +70,10 @@ class Replay:
             result["attempts"] = [self._attempt([words.get(word, word) for word in accident[verb]])]
             if command := self._next_command(result):
                 result["attempts"].append(self._attempt(command))
+            elif self._is_told_to_wait(result):
+                _provide_volumes(recording, "truth", self.has_proxmox, is_all_online=True)
+                again = self._attempt(result["attempts"][0]["command"])
+                result["attempts"].append(again | {"has_waited": True})
         return result
 
     def _live_through_history(self, has_backup):
@@ -127,6 +131,10 @@ class Replay:
             return next_command(attempt["output"], [""])
         names = judge.damaged_names(self.recording)
         return next_command(attempt["output"], names) if attempt["status"] else None
+
+    def _is_told_to_wait(self, result):
+        is_told = "Run the command again once it answers" in result["attempts"][0]["output"]
+        return is_told and judge.judged(self.recording, result)["verdict"] == judge.NOT_REPAIRED
 
     def _attempt(self, command):
         status, output = host.ctl(*command)
@@ -213,9 +221,9 @@ def _provide_programs(has_proxmox):
         (RUN / "bin" / name).symlink_to(HERE / script)
 
 
-def _provide_volumes(recording, moment, has_proxmox):
+def _provide_volumes(recording, moment, has_proxmox, is_all_online=False):
     """Give the storages the volumes that they had at the backup, or before the accident."""
-    state = recording[moment]
+    state = recording[moment] | ({"offline": []} if is_all_online else {})
     if not has_proxmox:
         online = {
             place: names

@@ -21,6 +21,9 @@ def totals(results):
     exact = sum("--exact" in attempt["command"] for attempt in followed)
     forced = sum("--force" in attempt["command"] for attempt in followed)
     lines.append(f"{len(followed)} next commands: {exact} with --exact, {forced} with --force")
+    waited = [each for each in covered if each["attempts"][-1].get("has_waited")]
+    repaired = sum(each["verdict"] in judge.SUCCESSES for each in waited)
+    lines.append(f"{repaired} of the covered repairs had to be repeated once a storage answered")
     return "\n".join([*lines, *_further_totals(results)])
 
 

@@ -140,6 +140,7 @@ class Context:
         read: returns the errors that Proxmox's parsers find in files; None if they are not asked.
         read_warnings: returns their other complaints.
         replaced: the VMIDs that are known to have passed to another guest, whatever the files say.
+        returned: the guests that ``origin`` lacks only because their file was lost at that time.
         unnamed: the guests that the operator has not named. They may have been removed on purpose.
         is_newer: whether the plan's content was written after the present one, as in a merge. What
             it drops or adds has then happened, unless a storage shows otherwise.
@@ -154,6 +155,7 @@ class Context:
     read: Callable[[Files], Verdicts] | None = None
     read_warnings: Callable[[Files], Verdicts] = lambda _files: {}
     replaced: AbstractSet[int] = frozenset()
+    returned: AbstractSet[int] = frozenset()
     unnamed: AbstractSet[int] = frozenset()
     is_newer: bool = False
     is_single_file: bool = False
@@ -236,4 +238,6 @@ class Comparison:
         """Whether a guest did not exist when the plan's content was written."""
         if not self.origin.files or vmid not in self.after.places:
             return vmid in self.context.replaced  # its file may be lost
-        return vmid not in self.origin.places or self.is_another_guest(vmid)
+        if vmid not in self.origin.places:
+            return vmid not in self.context.returned
+        return self.is_another_guest(vmid)

@@ -234,11 +234,15 @@ class _Check:
         """Whether another VMID has all that a file describes, as after a copy or a renumbering."""
         guest = guest_of(text)
         others = {x for mark in _marks(text) for x in self._holders.get(mark, [])[:2]} - {vmid}
-        texts = (self._trees.after.guest(other) for other in others)
-        return any(
-            guest.assets <= guest_of(each).assets and is_same_guest(text, each) is not False
-            for each in texts
-        )
+
+        def is_kept_by(other: int) -> bool:
+            now, planned = (x.guest(other) for x in (self._trees.present, self._trees.after))
+            assets = guest_of(planned).assets
+            if is_same_guest(now, planned):  # what the plan drops there is that guest's finding
+                assets |= guest_of(now).assets
+            return guest.assets <= assets and is_same_guest(text, planned) is not False
+
+        return any(map(is_kept_by, others))
 
     @cached_property
     def _holders(self) -> Mapping[str, list[int]]:

@@ -65,10 +65,7 @@ class UndoReason(Enum):
     NOT_EMPTY = "the directory contains a file that the undo does not remove"
 
     # Warnings that need no consent
-    SECRET_STAYS = (
-        "a later login of that name would get the secret that stays in {subject}: {details}. Undo "
-        "that file too"
-    )
+    SECRET_STAYS = "secrets that are older than their removed logins stay in {subject}: {details}"
     SEVERAL_AUTHORS = "several people seem to have changed {subjects}"
     UNKNOWN_AUTHOR = (
         "the author of a change is unknown, so somebody else's work may be lost in {subjects}"

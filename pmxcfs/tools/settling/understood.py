@@ -12,6 +12,7 @@ from pmxcfs.core.pve.entries import entries_of, has_entries, meaning_of, with_en
 from pmxcfs.core.pve.files import REPLICATION, Role, Syntax, kind_of
 from pmxcfs.core.pve.needs import DEFINED_IN
 from pmxcfs.core.pve.sections import Section, changed_settings, sections_of
+from pmxcfs.tools.timeline.recorded import ABSENT, Timeline
 
 
 def is_understood(path: bytes) -> bool:
@@ -25,6 +26,18 @@ def is_judged_by_entry(path: bytes) -> bool:
     is_plain = kind.syntax is Syntax.SECTIONS and kind.role is Role.SETTING and not kind.group
     is_sensitive = path in (REPLICATION, DEFINED_IN["realm"])
     return has_entries(path) and bool(kind.reverts or (is_plain and not is_sensitive))
+
+
+def was_removed_alone(timeline: Timeline, path: bytes) -> bool:
+    """Whether a file's last change has removed it, but neither renamed it nor taken its directory.
+
+    An unknown file then only returns by name. The root loses ``priv`` when it is wiped.
+    """
+    last = next(reversed(timeline.paths.get(path, ())), None)
+    if last is None or last.after is not ABSENT or last.revision.target:
+        return False
+    of_directory = timeline.paths.get(path.rpartition(b"/")[0] or b"priv", ())
+    return not any(x.after is ABSENT and x.action == last.action for x in of_directory)
 
 
 def gives_access(name: bytes, present: bytes | None, wanted: bytes) -> bool:

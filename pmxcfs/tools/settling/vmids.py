@@ -1,6 +1,7 @@
-"""Finds in the history when a VMID has passed to another guest."""
+"""Finds in the history when a VMID has passed to another guest, and what went with the old one."""
 
-from collections.abc import Callable, Sequence
+import re
+from collections.abc import Callable, Container, Sequence
 from typing import Final
 
 from pmxcfs.core.pve.entries import entries_of, guests_of, with_entries
@@ -10,6 +11,8 @@ from pmxcfs.tools.timeline.recorded import ABSENT, Timeline, Transition
 
 PLACEHOLDER_LOCKS: Final = ("clone", "create", "destroyed")
 """Proxmox VE holds a VMID with these locks while it creates or destroys a guest."""
+
+_ALL_GUESTS: Final = re.compile(rb"(?m)^\s+all 1|--all\b")
 
 
 def last_creation(timeline: Timeline, changes: Sequence[Transition]) -> int:
@@ -31,6 +34,42 @@ def last_creation(timeline: Timeline, changes: Sequence[Transition]) -> int:
             if is_placeholder or (is_later and is_same_guest(old, new) is False):
                 created = each.revision.number
     return created
+
+
+def has_returned(timeline: Timeline, changes: Sequence[Transition], at: int, text: bytes) -> bool:
+    """Whether the guest in ``text`` is the one whose file was missing just before a revision.
+
+    ``changes`` are as for ``last_creation``.
+    """
+    earlier = [each for each in changes if each.revision.number < at]
+    if not earlier or earlier[-1].after is not ABSENT:
+        return False
+    is_same = is_same_guest(timeline.text_of(earlier[-1].before), text)
+    return bool(is_same) and last_creation(timeline, changes) < at
+
+
+def purged_entries(
+    path: bytes, revision: bytes, earlier: Container[int], existing: Container[int]
+) -> set[bytes]:
+    """Return the entries that an empty file may have lost together with their guests.
+
+    A purge only removes the entries of guests. If the file had any other, it did not empty it.
+
+    Args:
+        path: the file's path.
+        revision: its last content.
+        earlier: the VMIDs that are known to have had a guest.
+        existing: those that have one after the plan.
+    """
+    entries = entries_of(path, revision)
+    named = {name: guests_of(path, name, text) for name, text in entries.items()}
+    if not all(named.values()) or any(map(_ALL_GUESTS.search, entries.values())):
+        return set()
+    return {
+        name
+        for name, vmids in named.items()
+        if any(x in earlier for x in vmids) and not any(x in existing for x in vmids)
+    }
 
 
 def without_earlier_guests(

@@ -14,6 +14,8 @@ from pmxcfs.core.history.author_lookup import UNDO_NAME
 from pmxcfs.core.history.db_reader import Revision
 from pmxcfs.core.host.files import mount_on
 from pmxcfs.core.options import MOUNTPOINT, STATE_DIR, host_name
+from pmxcfs.core.pve.files import LOGIN_SECRETS
+from pmxcfs.core.pve.needs import USERS
 from pmxcfs.core.terminal.output import MountPoint, ShowSecrets, StateDir, notes, plural, printable
 from pmxcfs.core.tree.entry import LOCK_DIRECTORY
 from pmxcfs.core.tree.paths import is_recorded
@@ -249,8 +251,10 @@ def _read_files(mount: Mount) -> Snapshot:
     return Snapshot(files, directories)
 
 
-def _goes_on(change: FileChange, _failed: Collection[FileChange]) -> bool:
+def _goes_on(change: FileChange, failed: Collection[FileChange]) -> bool:
     """After a failure no file is removed: it may be the only copy of one that was not restored."""
+    if change.path in LOGIN_SECRETS and any(each.path == USERS for each in failed):
+        return False  # secrets follow their logins
     return change.after is not None or not isinstance(change.before, bytes)
 
 
@@ -275,7 +279,7 @@ def _idle_guests(plan: Plan, facts: Facts, request: Request) -> list[bytes]:
     """Return the guests that lose their configuration, and that the plan found not to be in use."""
     differences = find_differences(facts, request)
     forced = {each.subject for each in plan.decisions if each.reason is UndoReason.GUEST_IN_USE}
-    paths = (change.path for change in plan.changes if change.path not in forced)
+    paths = sorted(({change.path for change in plan.changes} & differences.keys()) - forced)
     return [path for path in paths if guest_that_must_be_idle(differences[path], facts)]
 
 

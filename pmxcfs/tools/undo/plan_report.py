@@ -68,7 +68,7 @@ class PlanReport:
 
     def _source_of(self, _unit: object, change: FileChange) -> tuple[str, ...]:
         """Name the oldest change that is undone. A long plan stays readable without that."""
-        if len(self._differences) > table.DETAILED_ROWS_MAX:
+        if len(self._differences) > table.DETAILED_ROWS_MAX or change.path not in self._differences:
             return ("history",)
         first = self._differences[change.path].goal.undone[0].revision
         return (f"before {format_time(first.time_ms / 1000)}", by_author(first))

@@ -11,6 +11,8 @@ from functools import lru_cache
 from itertools import zip_longest
 from typing import Final, NamedTuple
 
+from pmxcfs.core.pve.key_changes import ITSELF
+from pmxcfs.core.pve.needs import USERS
 from pmxcfs.core.terminal.output import printable, shows_secrets
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.change_summary import key_changes, phrases_of
@@ -234,7 +236,10 @@ def _changed_keys(
     path: bytes, before: bytes, after: bytes, entry: bytes, _shows_secrets: bool
 ) -> tuple[str, ...]:
     changes = key_changes(path, before or None, after or None)
-    phrases = [*phrases_of(changes, entry.decode(errors="backslashreplace"))]
+    own = entry.decode(errors="backslashreplace")
+    if own and path == USERS:  # a member's line also names its pool or group, which has its own row
+        changes = [each for each in changes if each.entry == own or each.key != ITSELF]
+    phrases = [*phrases_of(changes, own)]
     if len(phrases) > PHRASES_MAX:
         return (*phrases[:PHRASES_MAX], f"{len(phrases) - PHRASES_MAX} more")
     return tuple(phrases)

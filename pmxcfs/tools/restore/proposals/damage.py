@@ -53,6 +53,9 @@ def _lines(
 ) -> Iterator[Piece]:
     """An unreadable line belongs to the backup's lines that have its words, or begin with it."""
     unreadable = {each.strip() for each in unreadable_in(path, content)}
+    last = content.rpartition(b"\n")[2]
+    if entries_of(path, last).keys().isdisjoint(entries_of(path, in_backup)):
+        unreadable |= {last.strip()} - {b""}  # if it is cut off within a name, it reads as another
     if not (unreadable and missing):
         yield Piece(content)
         return

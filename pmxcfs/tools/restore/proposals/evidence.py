@@ -10,7 +10,7 @@ from pmxcfs.tools.planner.plan import is_restorable
 from pmxcfs.tools.settling.remaining import VersionsOf
 from pmxcfs.tools.settling.substitutes import EARLIER_MAX, IsOrphaned, begins_anew, last_intact
 from pmxcfs.tools.settling.vmids import last_creation
-from pmxcfs.tools.timeline.recorded import ABSENT, DIRECTORY, EMPTY, ActionId, Timeline, Transition
+from pmxcfs.tools.timeline.recorded import ABSENT, EMPTY, ActionId, Timeline, Transition
 
 
 @dataclass(frozen=True, slots=True)
@@ -150,15 +150,11 @@ def _past(timeline: Timeline, changes: Sequence[Transition], created: int = 0) -
             number = each.revision.number
             found.append(LastChange(last.path, text, saved, number, created, each.action))
     if not found:
-        return LastChange(last.path, created=created, action=_removal_of_directory(last))
+        return LastChange(last.path, created=created)
     was_emptied = last.after is ABSENT and last.before == EMPTY
     if not (found[1:] or was_emptied):
         return found[0]
     return replace(found[0], earlier=tuple(found[1:]), was_emptied=was_emptied)
-
-
-def _removal_of_directory(change: Transition) -> ActionId | None:
-    return change.action if (change.before, change.after) == (DIRECTORY, ABSENT) else None
 
 
 def _with_last_action_as_one(timeline: Timeline, changes: list[Transition]) -> list[Transition]:

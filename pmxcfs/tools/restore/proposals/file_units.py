@@ -1,6 +1,5 @@
 """The units of a restore other than guests, and which of them only return if they are named."""
 
-import re
 from collections.abc import Iterator, Mapping
 from functools import cached_property
 from typing import Final
@@ -43,9 +42,9 @@ from pmxcfs.tools.settling.understood import (
     gives_access,
     is_understood,
     lacks_location,
+    was_removed_alone,
 )
 
-_ALL_GUESTS: Final = re.compile(rb"(?m)^\s+all 1|--all\b")
 _CREDENTIALS: Final = (b"priv/shadow.cfg", b"priv/token.cfg")
 
 _CREDENTIAL_OPTIONS: Final = frozenset({"http_proxy", "u2f", "webauthn"})
@@ -58,7 +57,6 @@ class OtherFiles:
     def __init__(self, scene: Scene, guests: Guests) -> None:
         self._scene = scene
         self._guests = guests
-        self._purgeable: dict[bytes, bool] = {}
         self._pasts: dict[bytes, LastChange] = {}
         self._losses: dict[EntryName, LastChange] = {}
         self._selection = scene.selection
@@ -130,15 +128,6 @@ class OtherFiles:
         """Whether a file is empty, or was when it was removed."""
         exists = path in self._scene.present.files
         return self._scene.is_lost(path) and (exists or self.past(path).was_emptied)
-
-    def may_be_purged(self, path: bytes) -> bool:
-        """Whether purging guests can have emptied a file: it only removes their own entries."""
-        if path not in self._purgeable:
-            self._purgeable[path] = all(
-                guests_of(path, name, text) and not _ALL_GUESTS.search(text)
-                for name, text in self._entries(path).items()
-            )
-        return self._purgeable[path]
 
     def name_for(self, subject: EntryName | bytes) -> EntryName | bytes:
         """Return what the operator names to get a unit. A missing secret returns with its login."""
@@ -225,14 +214,11 @@ class OtherFiles:
 
     def _may_be_removed_on_purpose(self, path: bytes) -> bool:
         """A journal is deleted after its operation, and nobody knows what an unknown file does."""
-        kind = kind_of(path)
-        is_unknown = not kind.module and not self._went_with_directory(path)
-        return path not in self._scene.present.files and (kind.is_journal or is_unknown)
-
-    def _went_with_directory(self, path: bytes) -> bool:
-        """Without a history, that is assumed. The root loses ``priv`` when it is wiped."""
-        actions = {self.past(x).action for x in (path, path.rpartition(b"/")[0] or b"priv")}
-        return self._scene.has_lost_directory(path) and len(actions - {None}) < 2
+        kind, timeline = kind_of(path), self._scene.observed.timeline
+        if path in self._scene.present.files or kind.is_journal or kind.module:
+            return path not in self._scene.present.files and kind.is_journal
+        is_recorded = timeline is not None and was_removed_alone(timeline, path)
+        return is_recorded or not self._scene.has_lost_directory(path)
 
     def _is_setting_or_needed(self, path: bytes) -> bool:
         what, name = owner_of(path) or ("", b"")

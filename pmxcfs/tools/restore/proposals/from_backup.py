@@ -39,7 +39,7 @@ from pmxcfs.tools.restore.proposals.next_steps import next_steps
 from pmxcfs.tools.restore.proposals.remarks import Report
 from pmxcfs.tools.restore.proposals.selection import EVERYTHING, Scene, Selection, Unit
 from pmxcfs.tools.settling.settle import Draft, settle
-from pmxcfs.tools.settling.vmids import without_earlier_guests
+from pmxcfs.tools.settling.vmids import purged_entries, without_earlier_guests
 
 
 def plan_rollback(
@@ -125,10 +125,13 @@ def _contents(
     existing = scene.places.keys() | places_of(contents).keys()
     entries: defaultdict[bytes, dict[bytes, bytes | None]] = defaultdict(dict)
     others = {}
+    purged = {*_purged(scene, files, existing)}
     for unit in units:
         if isinstance(unit.subject, int):
             continue
-        if unit.substitute and _is_for_earlier_guest(unit, scene, existing, guests, files):
+        if unit.substitute and (
+            unit.subject in purged or _is_for_earlier_guest(unit, scene, existing, guests, files)
+        ):
             unit.substitute = None
         if unit.wanted is None and unit.substitute:
             unit.reject(*files.objections_to_revision(unit))
@@ -172,24 +175,28 @@ def _records_of_subnets(scene: Scene, written: Files) -> Files:
     return {path: in_backup if ipam.is_same_state(state, in_backup) else state}
 
 
+def _purged(scene: Scene, files: OtherFiles, existing: set[int]) -> Iterator[bytes | EntryName]:
+    """Yield the lost units that may have been removed together with their guests."""
+    earlier = scene.backup_places.keys() | scene.observed.guests.keys()
+    for path in files.paths:
+        if (owner := guest_owning(path)) in earlier and owner not in existing:
+            yield path
+        elif has_entries(path) and files.is_emptied(path):
+            names = purged_entries(path, files.newest(path), earlier, existing)
+            yield from (EntryName(path, name) for name in names)
+
+
 def _is_for_earlier_guest(
     unit: Unit, scene: Scene, existing: set[int], guests: Guests, files: OtherFiles
 ) -> bool:
-    """Whether a revision was removed together with its guest, or its VMID was used again since."""
-    lost_at = files.past_of(unit).changed
-    if isinstance(unit.subject, EntryName):
-        named = guests_of(unit.path, unit.subject.name, unit.substitute or b"")
-        if not scene.is_lost(unit.path):  # Proxmox VE has not kept a deleted entry up to date
-            return any(x not in existing or guests.past(x).created > lost_at for x in named)
-        is_purged = files.is_emptied(unit.path) and files.may_be_purged(unit.path)
-    else:
-        named = {*filter(None, [guest_owning(unit.path)])}
-        is_purged = True
-    is_reused = not without_earlier_guests(
-        unit.path, unit.substitute or b"", lost_at, lambda vmid: guests.past(vmid).created
-    ).strip()
-    had_guest = any(vmid in scene.backup_places or vmid in scene.observed.guests for vmid in named)
-    return is_reused or (is_purged and had_guest and named.isdisjoint(existing))
+    """Whether a revision names a VMID that was used again since, or a deleted entry no guest."""
+    lost_at, revision = files.past_of(unit).changed, unit.substitute or b""
+    if isinstance(unit.subject, EntryName) and not scene.is_lost(unit.path):
+        # Proxmox VE has not kept a deleted entry up to date.
+        named = guests_of(unit.path, unit.subject.name, revision)
+        return any(x not in existing or guests.past(x).created > lost_at for x in named)
+    rest = without_earlier_guests(unit.path, revision, lost_at, lambda x: guests.past(x).created)
+    return not rest.strip()
 
 
 def _last_revisions(

@@ -29,6 +29,7 @@ from pmxcfs.tools.settling.understood import (
     doubtful_keys,
     is_judged_by_entry,
     is_understood,
+    was_removed_alone,
     with_understood_entries,
 )
 from pmxcfs.tools.timeline.recorded import ABSENT, DIRECTORY, BeforeRevision, ToRevision, Transition
@@ -227,13 +228,9 @@ def _parts_not_understood(difference: Difference) -> list[str] | None:
 
 
 def _is_removed_unknown_file(difference: Difference, facts: Facts) -> bool:
-    """One that was renamed, or went with its directory, does not count. A wipe removes ``priv``."""
-    path, removal = difference.path, difference.goal.undone[-1]
+    path = difference.path
     is_removed = difference.present is ABSENT and isinstance(difference.goal.state, bytes)
-    if kind_of(path).module or not is_removed or removal.revision.target:
-        return False
-    of_directory = facts.timeline.paths.get(path.rpartition(b"/")[0] or b"priv", ())
-    return not any(x.after is ABSENT and x.action == removal.action for x in of_directory)
+    return is_removed and not kind_of(path).module and was_removed_alone(facts.timeline, path)
 
 
 def _login_risks(

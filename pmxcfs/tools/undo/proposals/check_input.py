@@ -5,7 +5,7 @@ from dataclasses import replace
 from functools import cache, cached_property, partial
 from typing import Final
 
-from pmxcfs.core.pve.entries import entries_of, guests_of, has_entries, with_entries
+from pmxcfs.core.pve.entries import has_entries, with_entries
 from pmxcfs.core.pve.guests import Asset, guest_of
 from pmxcfs.core.pve.succession import Succession
 from pmxcfs.core.tree.guests import parse_guest_path
@@ -14,9 +14,20 @@ from pmxcfs.tools.planner.decisions import Decision
 from pmxcfs.tools.planner.plan import FileChange, Files, files_after, places_of
 from pmxcfs.tools.settling.settle import Draft
 from pmxcfs.tools.settling.substitutes import cut_off_assets
-from pmxcfs.tools.settling.vmids import last_creation, without_earlier_guests
+from pmxcfs.tools.settling.vmids import (
+    has_returned,
+    last_creation,
+    purged_entries,
+    without_earlier_guests,
+)
 from pmxcfs.tools.timeline.recorded import ABSENT, BeforeRevision, TargetState, ToRevision
-from pmxcfs.tools.undo.proposals.differences import Difference, Facts, Request, guest_changes
+from pmxcfs.tools.undo.proposals.differences import (
+    Difference,
+    Facts,
+    Request,
+    changes_of_vmid,
+    guest_changes,
+)
 
 DUPLICATES: Final = (Finding.DUPLICATE_IDENTITY, Finding.DUPLICATE_VOLUME)
 
@@ -50,6 +61,7 @@ class Period:
             last={each.path: self._still_in_effect(each, after) for each in written},
             later_volumes=self._volumes_named_since(written),
             replaced=self._reused_vmids(after),
+            returned=self._returned,
             unnamed={vmid for vmid, each in guests.items() if each.path not in self._named},
             cut_off=cache(lambda vmid: self._cut_off(guests[vmid])),
         )
@@ -71,9 +83,7 @@ class Period:
         path, last = difference.path, self.last_revision(difference)
         if difference.present is ABSENT or difference.text.strip() or not has_entries(path):
             return last
-        gone = places_of(self._origin).keys() - places_of(after).keys()
-        named = {x: guests_of(path, x, text) for x, text in entries_of(path, last).items()}
-        purged = [name for name, vmids in named.items() if vmids and vmids <= gone]
+        purged = purged_entries(path, last, places_of(self._origin), places_of(after))
         return with_entries(path, last, dict.fromkeys(purged))
 
     def _cut_off(self, difference: Difference) -> set[Asset]:
@@ -109,6 +119,18 @@ class Period:
                 created = last_creation(self._timeline, guest_changes(goal, self._timeline))
                 creations[guest.vmid] = max(created, creations.get(guest.vmid, 0))
         return {vmid: number for vmid, number in creations.items() if number}
+
+    @cached_property
+    def _returned(self) -> set[int]:
+        """The guests whose file was lost at the target, and has since been brought back."""
+        returned = set()
+        for goal in self._goals:
+            if goal.state is ABSENT and (guest := parse_guest_path(goal.path)):
+                changes = changes_of_vmid(goal.path, self._timeline)
+                text = self._facts.text_at(goal.path)
+                if has_returned(self._timeline, changes, goal.undone[0].revision.number, text):
+                    returned.add(guest.vmid)
+        return returned
 
     def _reused_vmids(self, after: Files) -> set[int]:
         if not self._creations:

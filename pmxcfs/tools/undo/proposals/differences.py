@@ -344,10 +344,15 @@ def _goal_on_former_node(goal: TargetState, facts: Facts, target: Target) -> Tar
     return None
 
 
+def changes_of_vmid(path: bytes, timeline: Timeline) -> list[Transition]:
+    """Return all changes of a guest's VMID on all nodes, oldest first."""
+    places = [path, *timeline.other_paths_of_guest(path)]
+    return in_order(each for place in places for each in timeline.paths[place])
+
+
 def guest_changes(goal: TargetState, timeline: Timeline) -> list[Transition]:
     """Return the changes of a VMID on all nodes, from the oldest change to undo onwards."""
-    places = [goal.path, *timeline.other_paths_of_guest(goal.path)]
-    changes = in_order(each for path in places for each in timeline.paths[path])
+    changes = changes_of_vmid(goal.path, timeline)
     return [each for each in changes if each.revision.number >= goal.undone[0].revision.number]
 
 

@@ -1,12 +1,14 @@
 """Narrows an undo to some entries or keys of a file. Everything else keeps its present text."""
 
-from collections.abc import Sequence
+from collections.abc import Container, Mapping, Sequence
 from typing import NamedTuple
 
 from pmxcfs.core.pve.entries import entries_of, meaning_of, with_entries
 from pmxcfs.core.pve.guest_config import blocks_of, text_of
 from pmxcfs.core.pve.guest_keys import changed_keys, with_keys_of
+from pmxcfs.core.pve.needs import USERS
 from pmxcfs.core.pve.sections import changed_settings, sections_of
+from pmxcfs.core.pve.users import record_of
 from pmxcfs.tools.paths import entries_named
 
 
@@ -30,6 +32,8 @@ class Part(NamedTuple):
                     changes[name] = wanted
             elif not self.keys:  # a key neither adds its entry nor removes it
                 changes[name] = then.get(name)
+        if path == USERS:
+            changes |= _dependants_of_logins(changes.keys() & (now.keys() ^ then.keys()), now, then)
         return with_entries(path, present, changes)
 
     def differs(self, path: bytes, old: bytes, new: bytes) -> bool:
@@ -57,3 +61,16 @@ class Part(NamedTuple):
             if block.settings or not keys:
                 blocks.append(block)
         return text_of(blocks)
+
+
+def _dependants_of_logins(
+    logins: Container[bytes | None], now: Mapping[bytes, bytes], then: Mapping[bytes, bytes]
+) -> dict[bytes, bytes | None]:
+    """A user returns with its tokens and groups. One that goes also takes its permissions along."""
+    changes: dict[bytes, bytes | None] = {}
+    for name in now.keys() ^ then.keys():
+        record = record_of(name, now.get(name) or then[name])
+        holder = record.fields[2] if record.kind == b"acl" and name in now else b""
+        if any(x in logins for x in (record.login, holder, holder.partition(b"!")[0])):
+            changes[name] = then.get(name)
+    return dict(sorted(changes.items()))

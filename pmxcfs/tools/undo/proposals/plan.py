@@ -25,7 +25,6 @@ from pmxcfs.core.pve.entries import (
 )
 from pmxcfs.core.pve.files import LOGIN_SECRETS, kind_of
 from pmxcfs.core.pve.needs import USERS
-from pmxcfs.core.terminal.output import printable
 from pmxcfs.core.tree.guests import parse_guest_path
 from pmxcfs.tools.check import Finding
 from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind
@@ -40,6 +39,7 @@ from pmxcfs.tools.undo.proposals import cases
 from pmxcfs.tools.undo.proposals.cases import as_fact, related_path
 from pmxcfs.tools.undo.proposals.check_input import DUPLICATES, Period
 from pmxcfs.tools.undo.proposals.differences import Difference, Facts, Request, find_differences
+from pmxcfs.tools.undo.proposals.logins import remove_secrets_with_logins
 
 _Proposal = Proposal[FileChange]
 _Differences = Mapping[bytes, Difference]
@@ -91,11 +91,11 @@ def plan_undo(facts: Facts, request: Request) -> Plan:
     left += (each for entry in entries for each in entry.objections)
     places = {unit_at(path): path for path in facts.present.files} | guests
     plan.decisions = [
-        *effects_of(plan.changes),
-        *_secrets_left_behind(plan.changes, facts),
         *(each for each in warnings if each.subject not in refusals),
         *dict.fromkeys(_about_path(each, places) for each in (*plan.decisions, *left)),
     ]
+    remove_secrets_with_logins(plan, differences, facts)
+    plan.decisions[:0] = effects_of(plan.changes)
     return plan
 
 
@@ -287,15 +287,6 @@ def _has_secrets_without_login(
     users = differences[USERS].content if goes_back else facts.text_at(USERS)
     present, wanted = (entries_of(path, text).keys() for text in difference.change.texts)
     return bool(wanted - present - entries_of(USERS, users or b"").keys() - {b"root@pam"})
-
-
-def _secrets_left_behind(changes: Sequence[FileChange], facts: Facts) -> Iterator[Decision]:
-    texts = {each.path: each.texts for each in changes}
-    before, after = (entries_of(USERS, each).keys() for each in texts.get(USERS, (b"", b"")))
-    for path in LOGIN_SECRETS if before - after else ():
-        secrets = entries_of(path, texts[path][1] if path in texts else facts.text_at(path))
-        if names := sorted(map(printable, secrets.keys() & (before - after))):
-            yield Kind.EFFECT.of(path, UndoReason.SECRET_STAYS, names)
 
 
 def _is_new(difference: Difference, origin: bytes | None, facts: Facts, request: Request) -> bool:

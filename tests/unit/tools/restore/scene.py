@@ -74,6 +74,17 @@ def timeline_of(observed, files, before_backup):
                 state, digest(each.previous), False, Author("vi"), time_ms,
             ))  # fmt: skip
             after = each.previous
+    for path, last in observed.files.items():  # a directory goes with its last file
+        directory = path.rpartition(b"/")[0]
+        own = [each for each in revisions if each.path.startswith(directory + b"/")]
+        if (
+            own
+            and last.previous
+            and directory
+            and not any(x.startswith(directory + b"/") for x in files)
+        ):
+            removal = max(own, key=lambda each: each.number)
+            revisions.append(removal._replace(path=directory, replaced=None))
     return Timeline(sorted(revisions, key=lambda each: each.number), texts.get)
 
 

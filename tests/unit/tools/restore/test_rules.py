@@ -104,11 +104,10 @@ def test_an_only_entry_that_was_deleted_does_not_return_unasked(present):
 
 
 def test_an_unknown_file_that_was_removed_before_its_directory_stays_away():
-    actions = {"vendor/agent.cfg": 3, "vendor/other.cfg": 7}
-    history = {x.encode(): past(x, "a", action=actions[x]) for x in actions}
-    history[b"vendor"] = past("vendor", "", action=7)
-    files, _ = restored({}, dict.fromkeys(actions, "a"), files=history)
-    assert files.keys() & actions == {"vendor/other.cfg"}
+    removals = {"vendor/agent.cfg": 3, "vendor/other.cfg": 7}
+    history = {x.encode(): past(x, "a", changed=removals[x]) for x in removals}
+    files, _ = restored({}, dict.fromkeys(removals, "a"), files=history)
+    assert files.keys() & removals == {"vendor/other.cfg"}
 
 
 def test_an_unknown_file_only_returns_by_name_or_with_its_directory():
@@ -366,3 +365,20 @@ def test_sdn_stays_while_somebody_has_locked_it(is_exact):
 def test_all_of_sdn_returns_with_its_directory():
     files, plan = restored({}, sdn(1, 2))
     assert (files.items() >= sdn(1, 2).items(), plan.failures) == (True, [])
+
+
+def test_a_copy_of_a_guest_is_replaced_although_that_guest_has_to_stay():
+    other, disk = "nodes/pve/qemu-server/101.conf", "tank:vm-101-disk-1"
+    newer = another_vm(101, scsi1=disk)
+    volumes = [DISK, "tank:vm-101-disk-0", disk]
+    files, plan = restored(
+        {VM: newer, other: newer}, {VM: vm(), other: another_vm(101)}, volumes=volumes
+    )
+    assert (files[VM], files[other]) == (vm(), newer)
+    assert {each.subject for each in plan.failures} == {101}
+
+
+def test_a_line_that_is_cut_off_within_a_name_goes_with_its_entry():
+    backup = {"user.cfg": ANN + ROOT}
+    files, plan = restored({"user.cfg": f"{ANN}user:root@p"}, backup, "user.cfg:root@pam")
+    assert (files["user.cfg"], plan.failures) == (ANN + ROOT, [])

@@ -546,18 +546,63 @@ def test_the_undo_of_a_removal_offers_the_revision_before_an_overwrite(node):
     assert (node.run(command)[0], node.files()[VM]) == (0, WITH_DISK)
 
 
-def test_the_plan_names_the_password_that_a_removed_user_leaves_behind(node):
+ROOT = b"user:root@pam:1:0:\n"
+WITH_ANN = b"user:ann@pve:1:0:\ntoken:ann@pve!ci:0:1::\nacl:1:/:ann@pve:NoAccess:\n" + ROOT
+
+
+@pytest.mark.parametrize("others", [b"", b"bob:y:\n"])
+@pytest.mark.parametrize("arguments", ["user.cfg", "user.cfg:ann@pve", "--since @{}"])
+def test_the_secrets_of_a_new_user_go_with_it(node, arguments, others):
+    users = (b"user:bob@pve:1:0:\n" if others else b"") + ROOT
+    node.save(b"user.cfg", users)
+    node.make_directories(b"priv")
+    if others:
+        node.save(b"priv/shadow.cfg", others)
+    moment = node.pause()
+    node.save(b"priv/shadow.cfg", b"ann:x:\n" + others)
+    node.save(b"user.cfg", WITH_ANN.replace(ROOT, users))
+    node.save(b"priv/token.cfg", b"ann@pve!ci secret\n")
+    status, said = node.run(f"undo --yes {arguments.format(moment / 1000)}")
+    assert status == 0, said
+    assert re.search(r"priv/shadow.cfg:ann@pve .* remove", said)
+    files = node.files()
+    assert (files[b"user.cfg"], files[b"priv/shadow.cfg"]) == (users, others)
+    assert files[b"priv/token.cfg"] == b""
+
+
+def test_the_undo_of_a_repair_keeps_the_passwords_that_are_older(node):
+    node.save(b"priv/shadow.cfg", b"ann:x:\n")
+    for text in (WITH_ANN, ROOT, WITH_ANN):
+        node.save(b"user.cfg", text)
+        node.pause()
+    said = node.run("undo --yes user.cfg")[1]
+    assert (node.files()[b"user.cfg"], node.files()[b"priv/shadow.cfg"]) == (ROOT, b"ann:x:\n")
+    assert "older than their removed logins stay in priv/shadow.cfg: ann@pve" in said
+
+
+def test_a_changed_password_stays_while_that_of_a_new_user_goes(node):
     node.save(b"user.cfg", b"user:bob@pve:1:0:\n")
     node.save(b"priv/shadow.cfg", b"bob:y:\n")
     moment = node.pause()
-    node.save(b"priv/shadow.cfg", b"ann:x:\nbob:y:\n")
+    node.save(b"priv/shadow.cfg", b"ann:x:\nbob:z:\n")
     node.save(b"user.cfg", b"user:ann@pve:1:0:\nuser:bob@pve:1:0:\n")
-    remark = (
-        "a later login of that name would get the secret that stays in priv/shadow.cfg: ann@pve"
-    )
-    assert remark in node.run("undo --dry-run user.cfg:ann@pve")[1]
-    both = f"undo --dry-run --since @{moment / 1000} user.cfg priv/shadow.cfg"
-    assert "later login" not in node.run(both)[1]
+    status, _ = node.run(f"undo --yes --since @{moment / 1000}")
+    assert (status, node.files()[b"priv/shadow.cfg"]) == (1, b"bob:z:\n")
+
+
+@pytest.mark.parametrize(("later", "status"), [(guest(), 0), (guest(101), 1)])
+def test_a_guest_whose_file_was_lost_at_the_target_keeps_its_pool(node, later, status):
+    users = b"pool:sales::100::\n" + ROOT
+    node.save(b"user.cfg", users)
+    node.save(VM, guest())
+    node.pause()
+    node.do(Delete(VM))
+    moment = node.pause()
+    node.save(b"user.cfg", b"pool:sales::::\n" + ROOT)
+    node.pause()
+    node.save(VM, later)
+    assert node.run(f"undo --yes --since @{moment / 1000} user.cfg")[0] == status
+    assert (node.files()[b"user.cfg"] == users) == (status == 0)
 
 
 def test_a_password_only_returns_with_its_user(node):
