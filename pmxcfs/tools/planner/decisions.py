@@ -171,6 +171,10 @@ class Reason(Enum):
         "the configuration of {subjects} is missing or damaged, and neither the backup nor this "
         "node's history has it. Try a newer backup, or the guest's vzdump backup"
     )
+    LOST_BEFORE_BACKUP = (
+        "the configuration of {subjects} was already missing when the backup was made. "
+        "pmxcfs-ctl history shows when it was removed"
+    )
     NEWER_PARTS_LOST = (
         "the last change also affected parts that this restore does not bring back, and which the "
         "history has: {subjects}"

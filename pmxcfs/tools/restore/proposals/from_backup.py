@@ -50,7 +50,7 @@ def plan_rollback(
     context: Context | None = None,
 ) -> Plan:
     """Return the writes that restore a backup. ``context`` has Proxmox's answers for the check."""
-    scene = Scene(present, backup, observed, selection, context or Context())
+    scene = _with_lost_secrets(Scene(present, backup, observed, selection, context or Context()))
     guests = Guests(scene)
     files = OtherFiles(scene, guests)
     plan = _settled(scene, guests, files)
@@ -59,12 +59,22 @@ def plan_rollback(
 
     def plan_with(result: Snapshot, further: Selection) -> Plan:
         context = scene.context.after(present.files, result.files)
-        later = replace(scene, present=result, selection=further, context=context)
+        later = _with_lost_secrets(Scene(result, backup, observed, further, context))
         later_guests = Guests(later)
         return _settled(later, later_guests, OtherFiles(later, later_guests))
 
     plan.next_steps = next_steps(scene, guests, files, plan, plan_with, aftermath.repairs)
     return plan
+
+
+def _with_lost_secrets(scene: Scene) -> Scene:
+    """The logins in the last revision of user.cfg only return with the files of their secrets."""
+    selection, recorded = scene.selection, scene.observed.files
+    is_selected = selection.covers(USERS) or any(x.path == USERS for x in selection.entries)
+    if not (is_selected and scene.is_lost(USERS) and USERS in recorded):
+        return scene
+    lost = {x for x in LOGIN_SECRETS if x in recorded and x not in scene.present.files}
+    return replace(scene, selection=replace(selection, scopes=selection.scopes | lost))
 
 
 def _settled(scene: Scene, guests: Guests, files: OtherFiles) -> Plan:

@@ -42,7 +42,7 @@ from pmxcfs.tools import check as result_check
 from pmxcfs.tools.check import Context, Finding
 from pmxcfs.tools.check.comparison import Comparison
 from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind, Reason
-from pmxcfs.tools.planner.plan import Files, is_restorable, members_of, node_of, places_of
+from pmxcfs.tools.planner.plan import Files, is_restorable, members_of, node_of, places_of, unit_at
 from pmxcfs.tools.restore.proposals.evidence import LastChange
 from pmxcfs.tools.restore.proposals.file_units import OtherFiles
 from pmxcfs.tools.restore.proposals.guest_units import DESTROYING_TASKS, Guests
@@ -338,8 +338,10 @@ class Report:
         if not observed.has_whole_history:
             traces |= {*self._owners_of_newer_volumes()}
         traces -= {vmid for vmid, tasks in observed.tasks.items() if tasks[-1] in DESTROYING_TASKS}
+        recorded = {*map(unit_at, observed.timeline.paths)} if traces and observed.timeline else ()
         for vmid in sorted(traces - {*self._guests.vmids} - observed.guests.keys()):
-            yield Kind.IMPOSSIBLE.of(vmid, Reason.NO_VERSION)
+            reason = Reason.LOST_BEFORE_BACKUP if vmid in recorded else Reason.NO_VERSION
+            yield Kind.IMPOSSIBLE.of(vmid, reason)
 
     def _owners_of_newer_volumes(self) -> Iterator[int]:
         inventory = self._context.inventory

@@ -32,8 +32,9 @@ from pmxcfs.tools.settling.understood import (
     was_removed_alone,
     with_understood_entries,
 )
-from pmxcfs.tools.timeline.recorded import ABSENT, DIRECTORY, BeforeRevision, ToRevision, Transition
+from pmxcfs.tools.timeline.recorded import ABSENT, DIRECTORY, ToRevision, Transition
 from pmxcfs.tools.undo.proposals.differences import Difference, Facts, GuestPast, Request
+from pmxcfs.tools.undo.proposals.logins import change_of_secrets, secrets_before
 
 _NEED_FORCE: Final = (UndoReason.GUEST_IN_USE, UndoReason.LOGIN_INCOMPLETE, UndoReason.REMNANT)
 _OF_ENTRIES: Final = (
@@ -241,23 +242,25 @@ def _login_risks(
     logins = logins_in(old) - logins_in(now)
     if revoked := logins | widened_by(old, now):
         yield Kind.WARNING.of(path, UndoReason.ACCESS_RETURNS, sorted(map(printable, revoked)))
-    returning = entries_of(path, old).keys() - entries_of(path, now).keys()  # even if disabled
+    returning = entries_of(path, old).keys() - entries_of(path, difference.text).keys()
     users = {name.partition(b"!")[0] for name in logins | returning if b":" not in name}
-    target = request.target
-    if isinstance(target, ToRevision):
-        target = BeforeRevision(difference.goal.undone[0].revision.number)
-    for goal in facts.timeline.goals(LOGIN_SECRETS, target) if users else ():
-        present = facts.text_at(goal.path)
-        returns_too = goal.path in request.named or (request.covers(goal.path) and not present)
-        if returns_too or goal.state is ABSENT or goal.state == facts.state_at(goal.path):
+    for private in LOGIN_SECRETS if users else ():
+        change = change_of_secrets(difference.goal.undone[0], private, facts.timeline)
+        if change is None or change.before == facts.state_at(private):
             continue
-        secrets = entries_of(goal.path, facts.timeline.text_of(goal.state))
-        missing = secrets.keys() - entries_of(goal.path, present).keys()
-        is_unknown = (
-            not isinstance(goal.state, bytes) or facts.timeline.content_of(goal.state) is None
-        )
-        if is_unknown or any(login_of(goal.path, x, secrets[x]) in users for x in missing):
-            yield Kind.WARNING.of(path, UndoReason.LOGIN_INCOMPLETE, path=as_fact(goal.path))
+        secrets = secrets_before(change, facts.timeline)
+        kept = entries_of(private, _secrets_afterwards(private, facts, request)).keys()
+        needed = (x for x, text in (secrets or {}).items() if login_of(private, x, text) in users)
+        if secrets is None or not kept >= {*needed}:
+            yield Kind.WARNING.of(path, UndoReason.LOGIN_INCOMPLETE, path=as_fact(private))
+
+
+def _secrets_afterwards(path: bytes, facts: Facts, request: Request) -> bytes:
+    present = facts.text_at(path)
+    if path in request.named or (request.covers(path) and not present):
+        for goal in facts.timeline.goals([path], request.target):
+            return facts.timeline.text_of(goal.state)
+    return present
 
 
 def _mixed_authors(difference: Difference) -> UndoReason | None:

@@ -1,6 +1,6 @@
-"""Removes the passwords, token secrets and second factors that were made for an undone login.
+"""Keeps passwords, token secrets and second factors together with the logins of an undo.
 
-A later login of that name would inherit them.
+A login without its second factor is easier to use, and a later login inherits a secret that stays.
 """
 
 from collections.abc import Mapping, Sequence
@@ -17,6 +17,27 @@ from pmxcfs.tools.timeline.recorded import ABSENT, Timeline, Transition
 from pmxcfs.tools.undo.proposals.differences import Difference, Facts
 
 
+def change_of_secrets(first: Transition, path: bytes, timeline: Timeline) -> Transition | None:
+    """Return the change before which a file had the secrets for user.cfg as it was at ``first``.
+
+    Proxmox VE changes the secrets before their login, and never removes such a file. None means
+    that the file has not changed since.
+    """
+    changes = timeline.paths.get(path, ())
+    earlier = [x for x in changes if x.revision < first.revision and x.action != first.action]
+    if earlier and earlier[-1].after is ABSENT:
+        return earlier[-1]
+    return changes[len(earlier)] if len(earlier) < len(changes) else None
+
+
+def secrets_before(change: Transition, timeline: Timeline) -> Mapping[bytes, bytes] | None:
+    """Return the entries that a change has found; None if the history has not kept them."""
+    if change.before is ABSENT:
+        return {}
+    old = timeline.content_of(change.before) if isinstance(change.before, bytes) else None
+    return None if old is None else entries_of(change.path, old)
+
+
 def remove_secrets_with_logins(
     plan: Plan, differences: Mapping[bytes, Difference], facts: Facts
 ) -> None:
@@ -28,7 +49,9 @@ def remove_secrets_with_logins(
         planned = next((each for each in plan.changes if each.path == path), None)
         text = planned.texts[1] if planned else facts.text_at(path)
         orphaned = entries_of(path, text).keys() & logins
-        new = orphaned - _names_before(first, path, facts.timeline, orphaned)
+        change = change_of_secrets(first, path, facts.timeline)
+        old = None if change is None else secrets_before(change, facts.timeline)
+        new = set() if old is None else orphaned - old.keys()
         if older := sorted(map(printable, orphaned - new)):
             plan.decisions.append(Kind.EFFECT.of(path, UndoReason.SECRET_STAYS, older))
         if not new:
@@ -46,19 +69,6 @@ def _removed_logins(changes: Sequence[FileChange]) -> AbstractSet[bytes]:
     texts = next((each.texts for each in changes if each.path == USERS), (b"", b""))
     before, after = (entries_of(USERS, each).keys() for each in texts)
     return before - after - {b"root@pam"}
-
-
-def _names_before(
-    first: Transition, path: bytes, timeline: Timeline, present: AbstractSet[bytes]
-) -> AbstractSet[bytes]:
-    """Return a file's entries before an action. Proxmox VE saves a password before its user."""
-    for each in timeline.paths.get(path, ()):
-        if each.action == first.action or each.revision.number > first.revision.number:
-            if each.before is ABSENT:
-                return set()
-            old = timeline.content_of(each.before) if isinstance(each.before, bytes) else None
-            return present if old is None else entries_of(path, old).keys()
-    return present
 
 
 def _leaves_out(decision: Decision, path: bytes) -> bool:

@@ -382,3 +382,19 @@ def test_a_line_that_is_cut_off_within_a_name_goes_with_its_entry():
     backup = {"user.cfg": ANN + ROOT}
     files, plan = restored({"user.cfg": f"{ANN}user:root@p"}, backup, "user.cfg:root@pam")
     assert (files["user.cfg"], plan.failures) == (ANN + ROOT, [])
+
+
+def test_a_running_guest_that_was_removed_before_the_backup_is_found_in_the_history():
+    _, plan = restored({}, {}, running={100}, before_backup=[past(VM, vm())])
+    assert reasons(plan.failures) == {"lost_before_backup"}
+
+
+@pytest.mark.parametrize("name", ["user.cfg", "user.cfg:ann@pve"])
+def test_a_lost_list_of_users_returns_with_its_lost_second_factors(name):
+    old, new = (json.dumps({"users": {"ann@pve": {"totp": [each]}}}) for each in (1, 2))
+    last = {"user.cfg": ANN + ROOT, "priv/tfa.cfg": new}
+    history = {path.encode(): past(path, text) for path, text in last.items()}
+    files, plan = restored({}, last | {"priv/tfa.cfg": old}, name, files=history)
+    assert (files["user.cfg"], plan.failures) == (ANN + ROOT, [])
+    assert files["priv/tfa.cfg"] == new or name != "user.cfg"
+    assert "ann@pve" in files["priv/tfa.cfg"]

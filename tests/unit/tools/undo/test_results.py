@@ -605,6 +605,25 @@ def test_a_guest_whose_file_was_lost_at_the_target_keeps_its_pool(node, later, s
     assert (node.files()[b"user.cfg"] == users) == (status == 0)
 
 
+@pytest.mark.parametrize("accident", ["deleted user", "removed files"])
+def test_a_user_does_not_return_without_the_second_factor_that_went_first(node, accident):
+    logins = {b"priv/tfa.cfg": b'{"users": {"ann@pve": {"totp": [1]}}}', b"user.cfg": WITH_ANN}
+    for path, text in logins.items():
+        node.save(path, text)
+    node.pause()
+    if accident == "deleted user":
+        node.save(b"priv/tfa.cfg", b'{"users": {}}')
+        node.save(b"user.cfg", ROOT)
+    else:
+        for path in logins:
+            node.do(Delete(path))
+            node.pause(60)
+    last = node.revisions(b"user.cfg")[-1].number
+    [command] = {*printed_commands(refused(node, f"--before {last} user.cfg"))}
+    assert ("--force" in command, node.run(command)[0]) == (False, 0)
+    assert node.files().items() >= logins.items()
+
+
 def test_a_password_only_returns_with_its_user(node):
     logins = {
         b"user.cfg": b"user:ann@pve:1:0:\nuser:root@pam:1:0:\n",
