@@ -85,6 +85,16 @@ class Record(NamedTuple):
             return self.fields[0].partition(b"!")[0]
         return self.fields[1] if self.kind == b"member" else None
 
+    @property
+    def refers_to(self) -> set[bytes]:
+        """The names of the users, tokens, groups, pools and roles without which it is void."""
+        if self.kind != b"acl":
+            return {self.login} if self.login else set()
+        _, path, holder, role = self.fields
+        names = {holder, holder.partition(b"!")[0], b"role:" + role}
+        names |= {b"group:" + holder[1:]} if holder.startswith(b"@") else set()
+        return names | ({b"pool:" + path[6:]} if path.startswith(b"/pool/") else set())
+
 
 def records_of_line(line: bytes) -> list[Record] | None:
     """Parse a line; None if Proxmox VE skips it. A comment or a blank line has no records."""

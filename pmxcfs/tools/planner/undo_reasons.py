@@ -35,10 +35,12 @@ class UndoReason(Enum):
     CHANGES_TYPE = "a file was replaced by a directory, or a directory by a file: {subjects}"
     CREDENTIALS_IN_USE = "credentials that are in use would change in {subjects}"
     LASTING_FILE = "this would replace or remove {what}: {subjects}"
-    REMNANT = "its last revision is only the remnant of an earlier one"
+    REMNANT = "the revision to write is only the remnant of an earlier one"
     NOT_UNDERSTOOD = "an older version is not known to be safe: {subjects}"
     ACCESS_RETURNS = "access that was revoked or restricted may return: {subjects}"
-    LOGIN_INCOMPLETE = "a login would return without its secrets in {path}"
+    LOGIN_INCOMPLETE = (
+        "a login would return without its secrets, which the history has not kept: {details}"
+    )
     RECONFIGURES_CLUSTER = (
         "restoring corosync.conf reconfigures the cluster, and increases config_version"
     )

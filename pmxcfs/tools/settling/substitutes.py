@@ -42,6 +42,10 @@ class Orphans:
             return exists
         return inventory.volume(node, volume).vmid == vmid and self._holders[volume] <= {vmid}
 
+    def is_of_another(self, path: bytes, volume: str) -> bool:
+        """Whether a guest other than the one at a path names a volume."""
+        return bool(self._holders[volume] - {unit_at(path)})
+
     @cached_property
     def _holders(self) -> defaultdict[str, set[int]]:
         holders = defaultdict(set)
@@ -92,6 +96,12 @@ def cut_off_assets(path: bytes, versions: Sequence[bytes], is_orphaned: IsOrphan
     return assets
 
 
+def is_cut_within_line(text: bytes, earlier: bytes) -> bool:
+    """Whether a version is the beginning of an earlier one, and ends within a line."""
+    is_beginning = earlier.startswith(text) and bool(earlier[len(text) :].strip())
+    return is_beginning and not text.endswith(b"\n")
+
+
 def _may_be_deliberate(text: bytes, earlier: bytes) -> bool:
     """Whether only the last setting or whole sections at the end were removed."""
     if not (earlier.startswith(text) and text.endswith(b"\n")):
@@ -106,9 +116,8 @@ def _is_remnant(
     """Whether a version lacks parts of an earlier one that no save by Proxmox VE would drop."""
     if not text.strip():  # Proxmox VE empties other files when it deletes their only entry
         return bool(parse_guest_path(path) or pair_of(path)) or path == USERS
-    is_beginning = earlier.startswith(text)
-    if is_beginning and earlier[len(text) :].strip() and not text.endswith(b"\n"):
-        return True  # it ends within a line
+    if is_cut_within_line(text, earlier):
+        return True
     if parse_guest_path(path):
         return _is_remnant_of_guest(text, earlier, is_orphaned, newest)
     if has_entries(path):

@@ -253,8 +253,9 @@ def _read_files(mount: Mount) -> Snapshot:
 
 def _goes_on(change: FileChange, failed: Collection[FileChange]) -> bool:
     """After a failure no file is removed: it may be the only copy of one that was not restored."""
-    if change.path in LOGIN_SECRETS and any(each.path == USERS for each in failed):
-        return False  # secrets follow their logins
+    logins = (USERS, *LOGIN_SECRETS)
+    if change.path in logins and any(each.path in logins for each in failed):
+        return False  # logins and their secrets belong together
     return change.after is not None or not isinstance(change.before, bytes)
 
 

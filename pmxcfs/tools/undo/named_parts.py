@@ -1,8 +1,10 @@
 """Checks ``--only`` and ``FILE:ENTRY`` on undo's command line, and finds their last change."""
 
 from collections.abc import Mapping, Sequence
+from itertools import takewhile
 
 from pmxcfs.core.errors import CommandError
+from pmxcfs.core.history.db_reader import Revision
 from pmxcfs.core.pve.files import Syntax, kind_of
 from pmxcfs.core.pve.key_changes import changed_values
 from pmxcfs.core.terminal.output import join_words, printable
@@ -72,7 +74,7 @@ def before_last_change(facts: Facts, request: Request, commands: Commands) -> Be
     for step in reversed([*recorded_steps(path, changes, timeline)]):
         old, new = (timeline.text_of(each.state) for each in (step.old, step.new))
         if step.first and facts.parts[path].differs(path, old, new):
-            target = BeforeRevision(step.first.number)
+            target = BeforeRevision(_start_of_command(step.first, changes, path, facts).number)
             if step.first.author.is_undo and not request.is_exact:
                 again = commands.undo(Request(target, request.paths))
                 raise CommandError(
@@ -84,3 +86,14 @@ def before_last_change(facts: Facts, request: Request, commands: Commands) -> Be
         f"this node's history has no such change. To look in the backups too: "
         f"{commands.history(request.paths)}"
     )
+
+
+def _start_of_command(
+    last: Revision, changes: Sequence[Transition], path: bytes, facts: Facts
+) -> Revision:
+    """One command may save several times: Proxmox VE disables a user before it deletes it."""
+    earlier = [each for each in reversed(changes) if each.revision.number <= last.number]
+    *_, first = takewhile(lambda each: each.action == earlier[0].action, earlier)
+    old = facts.timeline.text_of(first.before)
+    has_effect = old.strip() and facts.parts[path].differs(path, old, facts.text_at(path))
+    return first.revision if has_effect else last

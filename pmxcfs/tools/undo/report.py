@@ -5,6 +5,7 @@ from dataclasses import replace
 
 from typer import echo
 
+from pmxcfs.core.pve.files import LOGIN_SECRETS
 from pmxcfs.core.terminal.output import format_time, printable
 from pmxcfs.core.tree.paths import is_temporary_file
 from pmxcfs.tools.timeline.authors import by_author, gap_period, other_node
@@ -13,6 +14,7 @@ from pmxcfs.tools.timeline.time_parsing import format_time_with_zone
 from pmxcfs.tools.undo.commands import SHOWN_MAX, Commands, offer
 from pmxcfs.tools.undo.proposals.differences import Facts, Request
 from pmxcfs.tools.undo.proposals.last_action import Action, actions_on, earlier_removals, last_step
+from pmxcfs.tools.undo.proposals.plan import plan_undo
 
 ACTIONS_MAX = 5
 """How many recent actions are listed when the operator has to choose what to undo."""
@@ -123,6 +125,9 @@ class Report:
             ):
                 others.append(path)
                 first = min(first, own[0].revision)
+        if not {*others}.isdisjoint(LOGIN_SECRETS):  # they may follow their logins
+            written = {each.path for each in plan_undo(self._facts, request).changes}
+            others = [path for path in others if path not in written]
         if others:
             echo(f"It also changed {_abbreviate_paths(others)}.")
             paths = [*request.paths, *others] if len(others) <= SHOWN_MAX else [b""]
@@ -188,12 +193,13 @@ class Report:
             command = self._commands.rollback(action.first, request)
             is_tried = command == self._commands.undo(replace(request, is_forced=False))
             echo("    (this is the action that was just tried)" if is_tried else f"    {command}")
-            if action is actions[-1] and (step := last_step(timeline, action, paths)):
+            step = last_step(timeline, action, paths) if action is actions[-1] else None
+            if step and (of_step := self._commands.rollback(step, request)) != command:
                 echo(
                     f"  or, to undo only its last step ({step.action} at "
                     f"{format_time(step.time_ms / 1000)}):"
                 )
-                echo(f"    {self._commands.rollback(step, request)}")
+                echo(f"    {of_step}")
         if len(actions) > ACTIONS_MAX:
             echo(f"\nFor earlier changes: {self._commands.history(paths[:1])}")
 

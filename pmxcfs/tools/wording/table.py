@@ -207,6 +207,7 @@ def _phrases(unit: _Unit, change: FileChange, *, is_detailed: bool) -> tuple[str
         path, before, after = _reduced(path, before, after)
     keys = _changed_keys(path, before, after, name, shows_secrets.get())
     if not (before and after):
+        keys = tuple(each.replace("content changed", "content hidden") for each in keys)
         keys = tuple(each.replace(" (none) -> ", " ").removesuffix(" -> (none)") for each in keys)
     phrases += (each for each in keys if each not in ("added", "removed"))
     return tuple(phrases) if phrases or not (before and after) else ("order or spacing",)

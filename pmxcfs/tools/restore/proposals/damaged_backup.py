@@ -129,6 +129,9 @@ class Aftermath:
             text, unit = self._files.get(path, b""), unit_at(path)
             if unit in failed or text != scene.backup.files.get(path):
                 continue
+            observed = scene.observed
+            if observed.has_whole_history and (unit in observed.guests or path in observed.files):
+                continue  # its last change is newer than the backup
             previous = last_change_of(scene.observed.timeline, path).previous
             if previous and last_intact(path, [previous, text]) == 0:
                 self.repairs[unit] = None

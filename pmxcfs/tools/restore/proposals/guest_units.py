@@ -212,6 +212,9 @@ class Guests:
         previous, current = guest_of(text), guest_of(self.current(vmid))
         if previous.assets == current.assets or previous.lock:
             return []
+        is_of_another = partial(self._orphans.is_of_another, self.path_of(vmid))
+        if previous.volumes and all(map(is_of_another, previous.volumes)):
+            return []  # it was overwritten with a copy
         in_backup = guest_of(self.in_backup(vmid) or b"")
         node = node_of(self.path_of(vmid))
         lost = previous.assets - current.assets - in_backup.assets  # in that slot: names are reused

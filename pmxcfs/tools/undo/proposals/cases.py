@@ -13,8 +13,8 @@ from functools import partial
 from typing import Final
 
 from pmxcfs.core.history.db_reader import Revision
-from pmxcfs.core.pve.entries import entries_of, has_entries, login_of
-from pmxcfs.core.pve.files import LOGIN_SECRETS, Role, Syntax, kind_of
+from pmxcfs.core.pve.entries import entries_of, has_entries
+from pmxcfs.core.pve.files import Role, Syntax, kind_of
 from pmxcfs.core.pve.guests import guest_of, is_same_guest, lock_of
 from pmxcfs.core.pve.kept_on_rollback import rolled_back
 from pmxcfs.core.pve.users import logins_in, widened_by
@@ -24,7 +24,12 @@ from pmxcfs.tools.planner.decisions import Decision, Kind
 from pmxcfs.tools.planner.plan import FileChange, places_of
 from pmxcfs.tools.planner.replicas import replica_objection
 from pmxcfs.tools.planner.undo_reasons import UndoReason
-from pmxcfs.tools.settling.substitutes import EARLIER_MAX, begins_anew, last_intact
+from pmxcfs.tools.settling.substitutes import (
+    EARLIER_MAX,
+    begins_anew,
+    is_cut_within_line,
+    last_intact,
+)
 from pmxcfs.tools.settling.understood import (
     doubtful_keys,
     is_judged_by_entry,
@@ -34,7 +39,7 @@ from pmxcfs.tools.settling.understood import (
 )
 from pmxcfs.tools.timeline.recorded import ABSENT, DIRECTORY, ToRevision, Transition
 from pmxcfs.tools.undo.proposals.differences import Difference, Facts, GuestPast, Request
-from pmxcfs.tools.undo.proposals.logins import change_of_secrets, secrets_before
+from pmxcfs.tools.undo.proposals.logins import unknown_secrets
 
 _NEED_FORCE: Final = (UndoReason.GUEST_IN_USE, UndoReason.LOGIN_INCOMPLETE, UndoReason.REMNANT)
 _OF_ENTRIES: Final = (
@@ -102,7 +107,7 @@ def risks_of(difference: Difference, facts: Facts, request: Request) -> Iterator
     elif not _is_asked_for(path, request) and _is_removed_unknown_file(difference, facts):
         yield warn(path, UndoReason.NOT_UNDERSTOOD)
     if kind_of(path).syntax is Syntax.USERS and difference.content:
-        yield from _login_risks(difference, difference.content, facts, request)
+        yield from _login_risks(difference, difference.content, facts)
     if reason := _mixed_authors(difference):
         yield warn(path, reason)
     if path == COROSYNC_CONF and difference.content != difference.last_text:
@@ -118,12 +123,16 @@ def guest_that_must_be_idle(difference: Difference, facts: Facts) -> bytes | Non
 
 
 def before_remnant(difference: Difference, facts: Facts) -> Revision | None:
-    """If a lost file would return as the remnant of an accident, return the accident."""
+    """If a file would return as the remnant of an accident, return the accident.
+
+    For a file that is not lost, only a revision that ends within a line counts.
+    """
     path, timeline = difference.path, facts.timeline
     content = difference.content if isinstance(difference.goal.state, bytes) else None
-    if content is None or difference.text.strip() or not kind_of(path).module:
+    if content is None or not kind_of(path).module:
         return None
-    if content.strip() and content != difference.last_text:
+    is_lost = not difference.text.strip() and content.strip() in (b"", difference.last_text.strip())
+    if not is_lost and (content.endswith(b"\n") or not content.strip()):
         return None
     first = difference.goal.undone[0].revision.number
     saves: list[Transition] = []
@@ -136,6 +145,8 @@ def before_remnant(difference: Difference, facts: Facts) -> Revision | None:
         if timeline.text_of(each.before).strip():
             saves.insert(0, each)
     texts = [*(timeline.text_of(each.before) for each in saves), content]
+    if not (is_lost or (saves and is_cut_within_line(content, texts[-2]))):
+        return None
     intact = last_intact(path, texts, partial(facts.orphans.is_orphaned, path))
     return saves[intact].revision if intact < len(saves) else None
 
@@ -234,33 +245,14 @@ def _is_removed_unknown_file(difference: Difference, facts: Facts) -> bool:
     return is_removed and not kind_of(path).module and was_removed_alone(facts.timeline, path)
 
 
-def _login_risks(
-    difference: Difference, old: bytes, facts: Facts, request: Request
-) -> Iterator[Decision]:
+def _login_risks(difference: Difference, old: bytes, facts: Facts) -> Iterator[Decision]:
     """A revoked login only returns on request, and then with its password and second factors."""
     path, now = difference.path, difference.last_text
     logins = logins_in(old) - logins_in(now)
     if revoked := logins | widened_by(old, now):
         yield Kind.WARNING.of(path, UndoReason.ACCESS_RETURNS, sorted(map(printable, revoked)))
-    returning = entries_of(path, old).keys() - entries_of(path, difference.text).keys()
-    users = {name.partition(b"!")[0] for name in logins | returning if b":" not in name}
-    for private in LOGIN_SECRETS if users else ():
-        change = change_of_secrets(difference.goal.undone[0], private, facts.timeline)
-        if change is None or change.before == facts.state_at(private):
-            continue
-        secrets = secrets_before(change, facts.timeline)
-        kept = entries_of(private, _secrets_afterwards(private, facts, request)).keys()
-        needed = (x for x, text in (secrets or {}).items() if login_of(private, x, text) in users)
-        if secrets is None or not kept >= {*needed}:
-            yield Kind.WARNING.of(path, UndoReason.LOGIN_INCOMPLETE, path=as_fact(private))
-
-
-def _secrets_afterwards(path: bytes, facts: Facts, request: Request) -> bytes:
-    present = facts.text_at(path)
-    if path in request.named or (request.covers(path) and not present):
-        for goal in facts.timeline.goals([path], request.target):
-            return facts.timeline.text_of(goal.state)
-    return present
+    for private in unknown_secrets(difference, facts):
+        yield Kind.WARNING.of(path, UndoReason.LOGIN_INCOMPLETE, [printable(private)])
 
 
 def _mixed_authors(difference: Difference) -> UndoReason | None:

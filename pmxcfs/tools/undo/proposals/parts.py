@@ -1,6 +1,7 @@
 """Narrows an undo to some entries or keys of a file. Everything else keeps its present text."""
 
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Mapping, Sequence
+from collections.abc import Set as AbstractSet
 from typing import NamedTuple
 
 from pmxcfs.core.pve.entries import entries_of, meaning_of, with_entries
@@ -33,7 +34,7 @@ class Part(NamedTuple):
             elif not self.keys:  # a key neither adds its entry nor removes it
                 changes[name] = then.get(name)
         if path == USERS:
-            changes |= _dependants_of_logins(changes.keys() & (now.keys() ^ then.keys()), now, then)
+            changes |= _dependants_of(changes.keys() & (now.keys() ^ then.keys()), now, then)
         return with_entries(path, present, changes)
 
     def differs(self, path: bytes, old: bytes, new: bytes) -> bool:
@@ -63,14 +64,12 @@ class Part(NamedTuple):
         return text_of(blocks)
 
 
-def _dependants_of_logins(
-    logins: Container[bytes | None], now: Mapping[bytes, bytes], then: Mapping[bytes, bytes]
+def _dependants_of(
+    names: AbstractSet[bytes], now: Mapping[bytes, bytes], then: Mapping[bytes, bytes]
 ) -> dict[bytes, bytes | None]:
-    """A user returns with its tokens and groups. One that goes also takes its permissions along."""
-    changes: dict[bytes, bytes | None] = {}
-    for name in now.keys() ^ then.keys():
-        record = record_of(name, now.get(name) or then[name])
-        holder = record.fields[2] if record.kind == b"acl" and name in now else b""
-        if any(x in logins for x in (record.login, holder, holder.partition(b"!")[0])):
-            changes[name] = then.get(name)
-    return dict(sorted(changes.items()))
+    """Proxmox VE deletes tokens, memberships and permissions together with what they refer to."""
+    return {
+        name: then.get(name)
+        for name in sorted(now.keys() ^ then.keys())
+        if not names.isdisjoint(record_of(name, now.get(name) or then[name]).refers_to)
+    }

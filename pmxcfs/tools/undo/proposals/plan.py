@@ -34,12 +34,12 @@ from pmxcfs.tools.planner.plan import Consent, FileChange, Plan, unit_at
 from pmxcfs.tools.planner.undo_reasons import UndoReason
 from pmxcfs.tools.settling.consents import smallest_consents
 from pmxcfs.tools.settling.settle import Draft, Proposal, settle
-from pmxcfs.tools.timeline.recorded import ABSENT, DIRECTORY, Target, TargetState, ToRevision
+from pmxcfs.tools.timeline.recorded import ABSENT, DIRECTORY, TargetState, ToRevision
 from pmxcfs.tools.undo.proposals import cases
 from pmxcfs.tools.undo.proposals.cases import as_fact, related_path
 from pmxcfs.tools.undo.proposals.check_input import DUPLICATES, Period
 from pmxcfs.tools.undo.proposals.differences import Difference, Facts, Request, find_differences
-from pmxcfs.tools.undo.proposals.logins import change_of_secrets, remove_secrets_with_logins
+from pmxcfs.tools.undo.proposals.logins import add_secrets
 
 _Proposal = Proposal[FileChange]
 _Differences = Mapping[bytes, Difference]
@@ -94,7 +94,7 @@ def plan_undo(facts: Facts, request: Request) -> Plan:
         *(each for each in warnings if each.subject not in refusals),
         *dict.fromkeys(_about_path(each, places) for each in (*plan.decisions, *left)),
     ]
-    remove_secrets_with_logins(plan, differences, facts)
+    add_secrets(plan, differences, facts)
     plan.decisions[:0] = effects_of(plan.changes)
     return plan
 
@@ -123,8 +123,9 @@ def override_for(refusals: Sequence[Decision], facts: Facts, request: Request) -
     if any(each.reason in _FINAL for each in refusals):
         return None
     paths = _paths_involved(refusals)
-    # A guest that has moved gets its old configuration where it is now.
-    paths -= {path_of(each) for each in refusals if each.reason is UndoReason.GUEST_LEFT}
+    # A guest that has moved gets its old configuration where it is now. Secrets follow their login.
+    elsewhere = (UndoReason.GUEST_LEFT, UndoReason.LOGIN_STAYS_AWAY)
+    paths -= {path_of(each) for each in refusals if each.reason in elsewhere}
     target = request.target
     refused = {path_of(each) for each in refusals}
     outgrows_to = isinstance(target, ToRevision) and paths != refused  # --to takes only one path
@@ -141,14 +142,6 @@ def override_for(refusals: Sequence[Decision], facts: Facts, request: Request) -
         if more <= paths:
             return None
         paths |= more
-    # A login should return with its secrets, rather than by force without them.
-    if not isinstance(target, ToRevision) and (secrets := _missing_secrets(widest)):
-        for candidate in (target, _before_loss(secrets, paths, target, facts)):
-            request = Request(candidate, sorted(paths | secrets), is_exact=True, is_forced=True)
-            plan = plan_undo(facts, request)
-            if not (refusals_in(plan) or _missing_secrets(plan)):
-                target, paths = candidate, paths | secrets
-                break
     if not widest.changes:
         return None
 
@@ -161,18 +154,6 @@ def override_for(refusals: Sequence[Decision], facts: Facts, request: Request) -
         lambda each, units: [] if refusals_in(plan_undo(facts, request_with(each))) else units,
     )
     return request_with(consent)
-
-
-def _missing_secrets(plan: Plan) -> set[bytes]:
-    return _paths_involved(x for x in plan.decisions if x.reason is UndoReason.LOGIN_INCOMPLETE)
-
-
-def _before_loss(secrets: set[bytes], paths: set[bytes], target: Target, facts: Facts) -> Target:
-    """Return the target at which the logins still had their secrets."""
-    timeline = facts.timeline
-    first = timeline.goals([USERS], target)[0].undone[0]
-    changes = (change_of_secrets(first, path, timeline) or first for path in secrets)
-    return timeline.just_before(min(each.revision for each in changes), paths | secrets)
 
 
 def _paths_involved(refusals: Iterable[Decision]) -> set[bytes]:

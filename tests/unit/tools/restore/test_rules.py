@@ -398,3 +398,10 @@ def test_a_lost_list_of_users_returns_with_its_lost_second_factors(name):
     assert (files["user.cfg"], plan.failures) == (ANN + ROOT, [])
     assert files["priv/tfa.cfg"] == new or name != "user.cfg"
     assert "ann@pve" in files["priv/tfa.cfg"]
+
+
+def test_a_guest_that_was_a_copy_until_its_repair_has_lost_nothing():
+    tree = {VM: vm(scsi0=None), "nodes/pve/qemu-server/101.conf": another_vm(101)}
+    history = {"guests": {100: past(VM, another_vm(101))}, "has_whole_history": True}
+    _, plan = restored(tree, tree, "100", volumes=["tank:vm-101-disk-0"], **history)
+    assert (plan.changes, plan.failures) == ([], [])

@@ -147,7 +147,7 @@ def test_a_deleted_user_only_returns_by_name_and_with_its_second_factor(node):
     node.save(b"priv/tfa.cfg", b'{"users": {}}')
     node.save(b"user.cfg", b"user:root@pam:1:0:\n")
     assert "restricted may return: user.cfg (ann@pam)" in refused(node, moment)
-    override(node, refused(node, moment, "user.cfg"))
+    assert node.run(f"undo --yes --since @{moment / 1000} user.cfg")[0] == 0
     assert node.files() == before
 
 

@@ -1,10 +1,13 @@
 """An undo leaves out what would harm a guest, and everyday accidents still take one command."""
 
+import json
 import re
+from hashlib import sha256
 
 import pytest
 
 from pmxcfs.core.history.author_lookup import Author
+from pmxcfs.core.history.db_reader import History
 from pmxcfs.core.pve.guests import guest_of
 from pmxcfs.core.tree.operations import Delete, Rename, Write
 from pmxcfs.tools.system.proxmox import GuestActivity
@@ -165,7 +168,32 @@ def test_a_disabled_user_does_not_return_without_its_second_factor(node):
     node.pause()
     node.save(b"user.cfg", b"user:root@pam:1:0::::::\n")
     node.save(b"priv/tfa.cfg", b'{"users": {}}')
-    assert "without its secrets in priv/tfa.cfg" in refused(node, "user.cfg")
+    assert node.run("undo --yes user.cfg")[0] == 0
+    assert b"eve@pam" in node.files()[b"priv/tfa.cfg"]
+
+
+def test_second_factors_that_were_reset_long_before_do_not_return(node):
+    node.save(b"user.cfg", b"user:eve@pam:1:0:\n")
+    node.save(b"priv/tfa.cfg", b'{"users": {"eve@pam": {"totp": [1]}}}')
+    for path in (b"priv/tfa.cfg", b"user.cfg"):
+        node.pause(3600)
+        node.do(Delete(path))
+    assert node.run("undo --yes user.cfg")[0] == 0
+    assert b"priv/tfa.cfg" not in node.files()
+
+
+def test_a_user_whose_second_factor_is_unknown_needs_force(node, monkeypatch):
+    factors = b'{"users": {"eve@pam": {"totp": [1]}}}'
+    node.save(b"user.cfg", b"user:eve@pam:1:0:\nuser:root@pam:1:0:\n")
+    node.save(b"priv/tfa.cfg", factors)
+    node.pause()
+    node.save(b"priv/tfa.cfg", b'{"users": {}}')
+    node.save(b"user.cfg", b"user:root@pam:1:0:\n")
+    content, pruned = History.content, sha256(factors).digest()
+    monkeypatch.setattr(History, "content", lambda x, y: None if y == pruned else content(x, y))
+    said = refused(node, "user.cfg")
+    assert "without its secrets, which the history has not kept: priv/tfa.cfg" in said
+    assert any("--force" in each for each in printed_commands(said))
 
 
 def test_a_file_that_was_moved_over_another_is_not_overwritten(node):
@@ -619,9 +647,50 @@ def test_a_user_does_not_return_without_the_second_factor_that_went_first(node, 
             node.do(Delete(path))
             node.pause(60)
     last = node.revisions(b"user.cfg")[-1].number
-    [command] = {*printed_commands(refused(node, f"--before {last} user.cfg"))}
-    assert ("--force" in command, node.run(command)[0]) == (False, 0)
-    assert node.files().items() >= logins.items()
+    assert node.run(f"undo --yes --before {last} user.cfg")[0] == 0
+    assert node.files()[b"user.cfg"] == WITH_ANN
+    assert json.loads(node.files()[b"priv/tfa.cfg"]) == json.loads(logins[b"priv/tfa.cfg"])
+
+
+@pytest.mark.parametrize("name", ["user.cfg:ann@pve", "user.cfg"])
+def test_a_deleted_user_returns_whole_and_no_other_password_changes(node, name):
+    users = b"user:bob@pve:1:0:\n" + ROOT
+    node.save(b"user.cfg", WITH_ANN.replace(ROOT, users))
+    node.save(b"priv/shadow.cfg", b"ann:x:\nbob:old:\n")
+    node.pause()
+    node.save(b"user.cfg", WITH_ANN.replace(b":1:0:", b":0:0:", 1).replace(ROOT, users))
+    node.save(b"priv/shadow.cfg", b"bob:old:\n")
+    node.save(b"user.cfg", users)
+    node.pause()
+    node.save(b"priv/shadow.cfg", b"bob:new:\n")
+    status, said = node.run(f"undo --yes {name}")
+    assert (status, printed_commands(said)) == (0, []), said
+    assert {*node.files()[b"user.cfg"].split()} == {*WITH_ANN.split(), *users.split()}
+    assert {*node.files()[b"priv/shadow.cfg"].split()} == {b"ann:x:", b"bob:new:"}
+
+
+@pytest.mark.parametrize(
+    ("name", "lines"),
+    [
+        ("group:ops", b"group:ops:root@pam::\nacl:1:/:@ops:NoAccess:\n"),
+        ("pool:web", b"pool:web::::\nacl:1:/pool/web:root@pam:NoAccess:\n"),
+        ("role:R", b"role:R:VM.Audit:\nacl:1:/:root@pam:R:\n"),
+    ],
+)
+def test_a_deleted_entry_returns_with_the_permissions_that_went_with_it(node, name, lines):
+    for text in (ROOT + lines, ROOT, ROOT + b"group:new:::\n"):
+        node.save(b"user.cfg", text)
+        node.pause()
+    assert node.run(f"undo --yes user.cfg:{name}")[0] == 0
+    assert {*node.files()[b"user.cfg"].split()} == {*(ROOT + lines).split(), b"group:new:::"}
+
+
+def test_an_undo_does_not_go_back_to_a_file_that_is_cut_off(node):
+    for text in (WITH_ANN, WITH_ANN[:14], b"user:ann@pve:1:0:\ngroup:new:::\n"):
+        node.save(b"user.cfg", text)
+        node.pause()
+    command = printed_commands(refused(node, "user.cfg"))[0]
+    assert (node.run(command)[0], node.files()[b"user.cfg"]) == (0, WITH_ANN)
 
 
 def test_a_password_only_returns_with_its_user(node):
