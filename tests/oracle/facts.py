@@ -163,14 +163,16 @@ def _units_of(path, text):
 
 
 def _user_units(line):
-    match line.split(":"):
-        case ["acl", propagates, paths, holders, roles, ""]:
+    match line.rstrip(":").split(":"):  # Proxmox needs no empty field at the end
+        case ["acl", propagates, paths, holders, roles]:
             for path, holder, role in product(_items(paths), _items(holders), _items(roles)):
                 yield f"acl {path} {holder} {role}", propagates
-        case ["user" | "token", name, *_, ""]:
+        case ["user" | "token", name, *_]:
             if name != "root@pam":  # Proxmox adds it by itself
                 yield name, line
-        case ["pool" | "group" | "role" as kind, name, _, *_, ""]:
+        case ["pool" | "group" | "role" as kind, name, *_] if line.count(":") >= 2 + (
+            kind == "pool"
+        ):
             yield f"{kind} {name}", line
         case _:
             yield line, line
@@ -178,8 +180,8 @@ def _user_units(line):
 
 def meaning(unit, text):
     """Return a unit's text without the order of its lists, which Proxmox shuffles."""
-    if text and unit[0] == "user.cfg" and unit[1].startswith("pool "):
-        return text.rstrip(":")  # its last field, the VNets, is optional
+    if text and unit[0] == "user.cfg":
+        return text.rstrip(":")
     if text and unit[0] in SECTION_FILES:
         return repr(sorted(sorted(re.split(r"[ ,]", line.strip())) for line in text.splitlines()))
     return text

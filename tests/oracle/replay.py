@@ -29,6 +29,8 @@ stat('.version');
 """
 """Saves files as Proxmox does, under the title of the process that did so in the history."""
 
+WAIT = "Run the command again once it answers"
+
 
 @dataclass
 class Replay:
@@ -74,7 +76,22 @@ class Replay:
                 _provide_volumes(recording, "truth", self.has_proxmox, is_all_online=True)
                 again = self._attempt(result["attempts"][0]["command"])
                 result["attempts"].append(again | {"has_waited": True})
+            if result["attempts"][1:] and not result["attempts"][1].get("has_waited"):
+                result["in_the_end"] = self._follow_other_advice(result)
         return result
+
+    def _follow_other_advice(self, result):
+        """Two accidents may need two next commands. Return the tree after all of them."""
+        first, second = result["attempts"]
+        if judge.judged(self.recording, result)["verdict"] == judge.NOT_REPAIRED:
+            names = judge.damaged_names(self.recording)
+            for command in next_commands(first["output"], names):
+                if command != second["command"]:
+                    host.ctl(*command)
+            if WAIT in first["output"]:
+                _provide_volumes(self.recording, "truth", self.has_proxmox, is_all_online=True)
+                host.ctl(*first["command"])
+        return host.read_tree()
 
     def _live_through_history(self, has_backup):
         """Take the steps and the backup. Return the values of the commands' placeholders."""
@@ -133,7 +150,7 @@ class Replay:
         return next_command(attempt["output"], names) if attempt["status"] else None
 
     def _is_told_to_wait(self, result):
-        is_told = "Run the command again once it answers" in result["attempts"][0]["output"]
+        is_told = WAIT in result["attempts"][0]["output"]
         return is_told and judge.judged(self.recording, result)["verdict"] == judge.NOT_REPAIRED
 
     def _attempt(self, command):
@@ -159,6 +176,10 @@ class Replay:
 
 def next_command(output, names):
     """Return the printed command that an operator who misses these names would paste, if any."""
+    return next(next_commands(output, names), None)
+
+
+def next_commands(output, names):
     lines = re.findall(r"(?m)pmxcfs-ctl ((?:restore|undo) (?!--revert|--help).*)$", output)
     commands = [
         shlex.split(line) for line in lines if "--dry-run" not in line and line.count("'") % 2 == 0
@@ -166,8 +187,7 @@ def next_command(output, names):
     for verb, *words in commands:
         named = [word.removeprefix("/etc/pve/") for word in words if ".tar" not in word]
         if any(name in word or name.startswith(f"{word}/") for name in names for word in named):
-            return [verb, "--yes", *words]
-    return None
+            yield [verb, "--yes", *words]
 
 
 def _explain():

@@ -89,7 +89,7 @@ def _unshown_changes(recording, result):
 def _disagreements(recording, one, other):
     """If restore and undo are asked for the same version of a unit, both write it, or neither.
 
-    After an accident, each may need its next command, since they differ in what counts as naming.
+    After an accident, each may need its next commands, since they differ in what counts as naming.
     """
     accident = recording["accident"]
     trees = _trees(recording)
@@ -108,7 +108,9 @@ def _disagreements(recording, one, other):
         if any(backup.get(unit) != truth[unit] for unit in units):
             units = lost if "then" not in accident else set()  # both fall back on the last revision
     results = {
-        each["attempts"][0]["command"][0]: _versions(each["attempts"][-1]["tree"])
+        each["attempts"][0]["command"][0]: _versions(
+            each.get("in_the_end", each["attempts"][-1]["tree"])
+        )
         for each in (one, other)
     }
     for unit in sorted(units):

@@ -104,7 +104,7 @@ def test_undo_restores_the_state_before_a_command(shell, command):
         record(command, paths, before, shell.run("grep -E 'x70.x76.x65|prctl' /run/calls")[1])
 
     plan = shell.run(f"{CTL} undo {paths[0]}")[1]
-    assert all(f"/etc/pve/{other}" in plan for other in paths[1:]), plan
+    assert all(other in plan for other in paths[1:]), plan
     loses_snapshot = command.startswith("qm snapshot")
     assert ("name them: guest 100 (snapshot before)" in plan) == loses_snapshot, plan
     assert "--to" not in plan or "destroy" not in command, "that revision is a lock"

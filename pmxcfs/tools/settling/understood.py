@@ -6,13 +6,17 @@ field ``reverts`` in the table of files lists them.
 """
 
 from collections.abc import Collection
+from typing import Final
 
 from pmxcfs.core.pve import storages, users
 from pmxcfs.core.pve.entries import entries_of, has_entries, meaning_of, with_entries
 from pmxcfs.core.pve.files import REPLICATION, Role, Syntax, kind_of
 from pmxcfs.core.pve.needs import DEFINED_IN
 from pmxcfs.core.pve.sections import Section, changed_settings, sections_of
+from pmxcfs.tools.settling.substitutes import is_cut_within_line
 from pmxcfs.tools.timeline.recorded import ABSENT, Timeline
+
+_OPTIONAL_LOCATION: Final = {"fs-name", "monhost", "namespace", "subdir"}
 
 
 def is_understood(path: bytes) -> bool:
@@ -93,16 +97,16 @@ def doubtful_keys(
         return []
     rejected = {line.split()[0].decode(errors="replace") for line in rejected_lines if line.strip()}
     keys = [key for key in changed_settings(now, then) if key not in (*understood, *rejected)]
-    if is_damaged or rejected or lacks_location(now, then):
+    if is_damaged or rejected or is_incomplete(now, then):
         return [key for key in keys if not _is_damage(key, now, then)]
     return keys if now.type == then.type else ["type", *keys]
 
 
-def lacks_location(now: Section, then: Section) -> bool:
-    """Whether a storage has lost a key that says where it is. Some of those are optional."""
-    keys = {*storages.LOCATION.get(then.type, "").split()} - {"fs-name", "namespace", "subdir"}
-    is_missing = (then.values(key) and not now.values(key) for key in keys - {"monhost"})
-    return any(is_missing)
+def is_incomplete(now: Section, then: Section) -> bool:
+    """Whether a section is cut off within a line, or lacks a key that says where a storage is."""
+    keys = {*storages.LOCATION.get(then.type, "").split()} - _OPTIONAL_LOCATION
+    is_missing = (then.values(key) and not now.values(key) for key in keys)
+    return any(is_missing) or is_cut_within_line(now.text, then.text)
 
 
 def _is_damage(key: str, now: Section, then: Section) -> bool:

@@ -40,8 +40,8 @@ from pmxcfs.tools.restore.proposals.selection import Scene, Unit
 from pmxcfs.tools.settling.understood import (
     doubtful_keys,
     gives_access,
+    is_incomplete,
     is_understood,
-    lacks_location,
     was_removed_alone,
 )
 
@@ -331,8 +331,8 @@ class OtherFiles:
         text = entries_of(entry.path, content).get(entry.name)
         if not text or entry.name in self._damage_in(entry.path, content):
             return False
-        is_incomplete = lacks_location(sections_of(text)[0], sections_of(wanted)[0])
-        return not (is_incomplete or self._rejected_lines(entry.path, content, text))
+        lacks_part = is_incomplete(sections_of(text)[0], sections_of(wanted)[0])
+        return not (lacks_part or self._rejected_lines(entry.path, content, text))
 
     def _doubts(
         self, entry: EntryName, current: bytes | None, wanted: bytes, damage: bytes = b""

@@ -405,3 +405,11 @@ def test_a_guest_that_was_a_copy_until_its_repair_has_lost_nothing():
     history = {"guests": {100: past(VM, another_vm(101))}, "has_whole_history": True}
     _, plan = restored(tree, tree, "100", volumes=["tank:vm-101-disk-0"], **history)
     assert (plan.changes, plan.failures) == ([], [])
+
+
+@pytest.mark.parametrize("token", ["old", "new"])
+def test_a_storage_that_is_cut_off_within_a_value_is_lost(token):
+    old, last = (f"dir: d\n\tpath /mnt/data\n\ttoken {each}\n" for each in ("old", token))
+    history = {b"storage.cfg": past("storage.cfg", last)}
+    files, plan = restored({"storage.cfg": old[:18]}, {"storage.cfg": old}, files=history)
+    assert (files["storage.cfg"].strip(), plan.failures) == (last.strip(), [])
