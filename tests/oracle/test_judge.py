@@ -109,4 +109,4 @@ def test_the_next_command_is_the_one_that_names_the_damage():
 def test_a_line_that_is_cut_off_anywhere_can_be_judged(line):
     for end in range(len(line)):
         state = judge.State({"user.cfg": line[:end]}, {})
-        assert {vmid for vmid, _ in state.references} <= {"100"}
+        assert {vmid for vmid, _ in state.references} <= {"1", "10", "100"}

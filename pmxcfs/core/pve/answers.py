@@ -120,11 +120,13 @@ class Complaint(NamedTuple):
     Attributes:
         line: counted from 1, or 0 if the complaint is about the whole file.
         reason: Proxmox's message, without the line's number and values. It contains no secret.
+        is_about_section: whether ``line`` only locates a section, and may itself be valid.
     """
 
     line: int
     reason: str
     dropped: Dropped = Dropped.UNIT
+    is_about_section: bool = False
 
     @property
     def is_error(self) -> bool:

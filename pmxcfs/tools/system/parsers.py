@@ -54,7 +54,8 @@ def ask_parsers(files: Mapping[bytes, bytes], nodes: Iterable[str]) -> Verdicts:
             # Proxmox VE writes some keys without a value. It loses nothing by ignoring them.
             if not _NO_VALUE.fullmatch(lines[number]):
                 reason = _reason(path, each["message"], lines[number], shown.get(number, b""))
-                complaints.add(Complaint(number, reason, Dropped(each["loss"])))
+                is_about_section = "(skip section " in each["message"]
+                complaints.add(Complaint(number, reason, Dropped(each["loss"]), is_about_section))
         verdicts[path] = sorted(complaints)
     return verdicts
 

@@ -361,13 +361,17 @@ class OtherFiles:
             yield Kind.IMPOSSIBLE.of(entry, Reason.NOT_UNDERSTOOD, keys)
 
     def _rejected_lines(self, path: bytes, content: bytes, entry: bytes) -> list[bytes]:
-        """Return the lines of an entry that Proxmox's parser drops."""
+        """Return the lines of an entry that Proxmox's parser rejects.
+
+        It reports a missing key at the section's last line. The header stands for such a complaint.
+        """
         read = self._scene.context.read
         if read is None or entry not in content:
             return []
         first = content.count(b"\n", 0, content.index(entry)) + 1
-        numbers = {each.line for each in read({path: content}).get(path, ())}
-        return [line for number, line in enumerate(entry.split(b"\n"), first) if number in numbers]
+        lines = dict(enumerate(entry.split(b"\n"), first))
+        complaints = (x for x in read({path: content}).get(path, ()) if x.line in lines)
+        return [lines[first if x.is_about_section else x.line] for x in complaints]
 
     def _is_named(self, entry: EntryName, text: bytes) -> bool:
         """A user's name also stands for its tokens, its groups and its missing secrets."""

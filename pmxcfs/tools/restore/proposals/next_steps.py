@@ -39,6 +39,7 @@ from pmxcfs.tools.restore.proposals.key_choice import Place, keys_to_take
 from pmxcfs.tools.restore.proposals.selection import Scene, Selection
 from pmxcfs.tools.settling.consents import smallest_consents
 from pmxcfs.tools.settling.remaining import Repair
+from pmxcfs.tools.settling.substitutes import is_cut_within_line
 from pmxcfs.tools.timeline.recorded import BeforeRevision
 from pmxcfs.tools.undo.proposals.cases import needs_no_force
 from pmxcfs.tools.undo.proposals.differences import Facts, Request
@@ -278,7 +279,7 @@ class _StepFinder:
             return True
         if not (past.previous and current.strip()) or reasons == {Finding.NOT_A_MEMBER}:
             return False
-        if reasons & _DAMAGE:
+        if reasons & _DAMAGE or is_cut_within_line(current, past.previous):
             return True
         before, now = guest_of(past.previous), guest_of(current)
         if changed := before.assets ^ now.assets:  # qm set first saves a value as a pending change

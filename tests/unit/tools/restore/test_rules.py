@@ -413,3 +413,20 @@ def test_a_storage_that_is_cut_off_within_a_value_is_lost(token):
     history = {b"storage.cfg": past("storage.cfg", last)}
     files, plan = restored({"storage.cfg": old[:18]}, {"storage.cfg": old}, files=history)
     assert (files["storage.cfg"].strip(), plan.failures) == (last.strip(), [])
+
+
+def test_a_newer_key_is_no_damage_because_it_ends_a_section_that_proxmox_skips():
+    def read(files):
+        complaints = [Complaint(2, "unknown"), Complaint(3, "missing", is_about_section=True)]
+        return {path: complaints * (b"vgnamex" in text) for path, text in files.items()}
+
+    old, broken = "lvm: a\n\tvgname a\n", "lvm: a\n\tvgnamex a\n\tshared 1\n"
+    _, plan = restored({"storage.cfg": broken}, {"storage.cfg": old}, read=read)
+    assert (plan.changes, plan.failures[0].details) == ([], ("shared",))
+
+
+def test_a_guest_that_is_cut_off_within_a_line_is_offered_its_last_revision():
+    last = vm(scsi0=SECOND, vmgenid="1234")
+    history = {100: past(VM, last)}
+    _, plan = restored({VM: last[:-3]}, {VM: vm()}, "100", guests=history, volumes=[SECOND])
+    assert advised(plan) == [f"undo --before 7 /etc/pve/{VM}"]
