@@ -2,12 +2,12 @@
 
 import re
 from collections import defaultdict
-from collections.abc import Iterator, Mapping
+from collections.abc import Container, Iterator, Mapping
 from itertools import combinations
 from typing import Final
 
 from pmxcfs.core.pve import firewalls, references, storages, users, wireguard
-from pmxcfs.core.pve.entries import guests_of, meaning_of
+from pmxcfs.core.pve.entries import entries_of, guests_of, meaning_of
 from pmxcfs.core.pve.files import (
     HA_RESOURCES,
     HA_RULES,
@@ -284,6 +284,22 @@ def _conflicting_rules(trees: Comparison) -> Iterator[Decision]:
         changed, unchanged = (other, one) if _is_unchanged(old, new, one) else (one, other)
         subject = EntryName(HA_RULES, changed)
         yield Kind.WARNING.of(subject, Finding.RULES_CONFLICT, other=printable(unchanged))
+
+
+def rules_without(resources: Container[bytes], old: bytes, planned: bytes) -> list[bytes]:
+    """Return the HA rules that had one of these resources in an old file, and would lack it.
+
+    Proxmox VE removes a resource from its rules when it deletes it.
+    """
+    then, afterwards = (
+        {name: guests_of(HA_RULES, name, text) for name, text in entries_of(HA_RULES, x).items()}
+        for x in (old, planned)
+    )
+    return [
+        name
+        for name, vmids in then.items()
+        if any(b"%d" % vmid in resources for vmid in vmids - afterwards.get(name, set()))
+    ]
 
 
 def _rules_sharing_a_resource(rules: Mapping[bytes, Section]) -> Iterator[tuple[bytes, bytes]]:

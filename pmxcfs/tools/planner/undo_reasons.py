@@ -68,6 +68,10 @@ class UndoReason(Enum):
 
     # Warnings that need no consent
     SECRET_STAYS = "secrets that are older than their removed logins stay in {subject}: {details}"
+    SECRET_NOT_KEPT = (
+        "an entry returns without its secret, which the history has not kept: {subjects}. Restore "
+        "that from a backup"
+    )
     SEVERAL_AUTHORS = "several people seem to have changed {subjects}"
     UNKNOWN_AUTHOR = (
         "the author of a change is unknown, so somebody else's work may be lost in {subjects}"
@@ -104,6 +108,7 @@ class Remedy(Enum):
         "this file's path and add --force."
     )
     RESTORE_GUESTS_FIRST = "Only these entries are left out. Restore their guests first."
+    RESTORE_NEEDS_FIRST = "If that was removed by mistake too, undo its removal first."
     REMOVE_RESOURCE = "Remove the resource with 'ha-manager remove', then try again."
     GAP_IN_HISTORY = "The file changed at some point in the period {period}."
     GAP_ON_THIS_NODE = (

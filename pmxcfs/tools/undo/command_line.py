@@ -56,7 +56,7 @@ from pmxcfs.tools.undo.proposals.cases import guest_that_must_be_idle
 from pmxcfs.tools.undo.proposals.differences import Facts, Request, find_differences
 from pmxcfs.tools.undo.proposals.last_action import actions_on, start_of_last_action
 from pmxcfs.tools.undo.proposals.plan import plan_undo, refusals_in
-from pmxcfs.tools.undo.remaining_damage import report_remaining_damage
+from pmxcfs.tools.undo.remaining_damage import report_missing_companions, report_remaining_damage
 from pmxcfs.tools.undo.report import Report
 from pmxcfs.tools.wording.text import sentence_of
 
@@ -180,6 +180,7 @@ def undo(
         if target is None and facts.parts and is_current:
             target = before_last_change(facts, request, commands)
             request = replace(request, target=target)
+            report.action_at(target.number, request)
         elif target is None:
             request = _last_action(timeline, request, report, is_current=is_current)
         is_covered = report.target(request, history.state("steady_ms") or 0)
@@ -193,6 +194,7 @@ def undo(
         is_action_undone = target is not None or _covers_last_action(plan, request, report)
         look_up = partial(versions_of, state_dir=state_dir, mountpoint=mountpoint)
         is_damaged = report_remaining_damage(plan, facts, request, commands, look_up)
+        is_damaged |= report_missing_companions(plan, facts, request, commands)
         is_complete = is_known and is_action_undone and not (plan.failures or is_damaged)
         idle_guests = _idle_guests(plan, facts, request)
     if is_dry_run:

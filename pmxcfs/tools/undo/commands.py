@@ -38,8 +38,13 @@ class Commands:
 
     def __init__(self, facts: Facts, state_dir: Path, mountpoint: Path) -> None:
         self._facts = facts
+        self._directories = (state_dir, mountpoint)
         self._mountpoint = mountpoint.absolute()
         self._directory_options = directory_options(state_dir, mountpoint)
+
+    def with_facts(self, facts: Facts) -> "Commands":
+        """Return the commands for other files or parts."""
+        return Commands(facts, *self._directories)
 
     def undo(self, request: Request, *, assume_yes: bool = False) -> str:
         """Return the command for a request. Its target is absolute, so it can be run later."""

@@ -150,6 +150,8 @@ class PlanReport:
         if any(each.reason is UndoReason.REMNANT for each in refusals):
             for reasons in group[:SHOWN_MAX]:
                 self._offer_intact_revision(self._differences[path_of(reasons[0])])
+        if any(each.reason is Finding.REFERENCE_BROKEN for each in refusals):
+            _advise(Remedy.RESTORE_NEEDS_FIRST)
         if is_planned and (override := override_for(refusals, self._facts, self._request)):
             self._offer_override(override, refusals)
         elif is_planned and (len(group) == 1 or refusals[0].reason is Finding.HA_WITHOUT_GUEST):

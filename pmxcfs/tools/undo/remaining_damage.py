@@ -1,20 +1,26 @@
-"""Prints what ``explain`` would call damaged in the files of an undo afterwards, and its repair."""
+"""Prints what is still damaged or incomplete in the files of an undo afterwards, and its repair."""
 
+from collections import defaultdict
+from collections.abc import Sequence
 from dataclasses import replace
 
 from typer import echo
 
+from pmxcfs.core.pve.files import HA_RESOURCES, HA_RULES
 from pmxcfs.tools.check.present import Damage, Unit
-from pmxcfs.tools.planner.decisions import EntryName, Kind
+from pmxcfs.tools.check.references import rules_without
+from pmxcfs.tools.planner.decisions import EntryName, Kind, Reason
 from pmxcfs.tools.planner.plan import Plan, unit_at, units_changed_by
-from pmxcfs.tools.planner.undo_reasons import Remedy
-from pmxcfs.tools.settling.remaining import Repair, Result, VersionsOf
+from pmxcfs.tools.planner.undo_reasons import Remedy, UndoReason
+from pmxcfs.tools.settling.remaining import Result, VersionsOf
 from pmxcfs.tools.timeline.recorded import BeforeRevision
 from pmxcfs.tools.undo.commands import SHOWN_MAX, Commands, offer
 from pmxcfs.tools.undo.proposals.cases import needs_no_force
-from pmxcfs.tools.undo.proposals.differences import Facts, Request
+from pmxcfs.tools.undo.proposals.companions import first_change_since, removals_of
+from pmxcfs.tools.undo.proposals.differences import Facts, Request, find_differences
+from pmxcfs.tools.undo.proposals.parts import Part
 from pmxcfs.tools.undo.proposals.plan import path_of, plan_undo
-from pmxcfs.tools.wording.text import sentence_of
+from pmxcfs.tools.wording.text import sentence_of, text_of
 
 
 def report_remaining_damage(
@@ -39,22 +45,57 @@ def report_remaining_damage(
         return unit in requested
 
     found = [*result.damage_of(paths, is_requested, is_stated)][:SHOWN_MAX]
-    later = replace(facts, present=after, planned=frozenset(x.path for x in plan.changes), parts={})
+    later = _afterwards(plan, facts)
     for damage, _ in found:
         echo(f"damaged afterwards: {sentence_of(damage.decision)}")
     for repair in dict.fromkeys(repair for _, repair in found):
-        if repair and (undo := _undo_for(repair, later)):
-            offer(Remedy.REPAIR.value, commands.undo(undo))
+        if repair and repair.version.before is not None:
+            entries = [repair.cause.name] if isinstance(repair.cause, EntryName) else []
+            _offer_undo(repair.version.before, repair.version.path, entries, later, commands)
         else:
             offer(Remedy.FIND_REPAIR.value, "pmxcfs-ctl explain")
     return bool(found)
 
 
-def _undo_for(repair: Repair, facts: Facts) -> Request | None:
-    """An undo of a whole file would revert more than the entry that is the cause."""
-    version = repair.version
-    if version.before is None or isinstance(repair.cause, EntryName):
-        return None
-    request = Request(BeforeRevision(version.before), [version.path])
+def report_missing_companions(
+    plan: Plan, facts: Facts, request: Request, commands: Commands
+) -> bool:
+    """Return whether an entry returns without its secret, or an HA resource without its rules."""
+    is_incomplete = any(each.reason is UndoReason.SECRET_NOT_KEPT for each in plan.decisions)
+    change = next((each for each in plan.changes if each.path == HA_RESOURCES), None)
+    if change is None or HA_RULES in map(path_of, plan.failures):
+        return is_incomplete
+    timeline, later = facts.timeline, _afterwards(plan, facts)
+    removals = removals_of(change, find_differences(facts, request)[HA_RESOURCES], timeline)
+    resources = defaultdict(set)
+    for name, removal in removals.items():
+        of_rules = first_change_since(removal, HA_RULES, timeline)
+        if of_rules and of_rules.action == removal.action:
+            resources[of_rules].add(name)
+    is_undone = request.covers(HA_RULES) and HA_RULES not in facts.parts
+    for of_rules, names in () if is_undone else resources.items():
+        old = timeline.text_of(of_rules.before)
+        if rules := rules_without(names, old, later.text_at(HA_RULES)):
+            is_incomplete = True
+            missing = (Kind.WARNING.of(EntryName(HA_RULES, x), Reason.RULE_MISSING) for x in rules)
+            echo("\n".join(text_of(missing)))
+            _offer_undo(of_rules.revision.number, HA_RULES, rules, later, commands)
+    return is_incomplete
+
+
+def _afterwards(plan: Plan, facts: Facts) -> Facts:
+    planned = frozenset(each.path for each in plan.changes)
+    return replace(facts, present=facts.present.after(plan.changes), planned=planned, parts={})
+
+
+def _offer_undo(
+    before: int, path: bytes, entries: Sequence[bytes], facts: Facts, commands: Commands
+) -> None:
+    """An undo of a whole file would revert more than these entries."""
+    facts = replace(facts, parts={path: Part(entries)} if entries else {})
+    request = Request(BeforeRevision(before), [path])
     plan = plan_undo(facts, request)
-    return request if plan.changes and not plan.failures else None
+    if plan.changes and not plan.failures:
+        offer(Remedy.REPAIR.value, commands.with_facts(facts).undo(request))
+    else:
+        offer(Remedy.FIND_REPAIR.value, "pmxcfs-ctl explain")

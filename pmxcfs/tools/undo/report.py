@@ -5,7 +5,6 @@ from dataclasses import replace
 
 from typer import echo
 
-from pmxcfs.core.pve.files import LOGIN_SECRETS
 from pmxcfs.core.terminal.output import format_time, printable
 from pmxcfs.core.tree.paths import is_temporary_file
 from pmxcfs.tools.timeline.authors import by_author, gap_period, other_node
@@ -112,6 +111,16 @@ class Report:
         untouched = [path for path in request.paths if not timeline.goals([path], request.target)]
         if untouched:
             echo(f"It did not change {_abbreviate_paths(untouched)}.")
+        self._other_paths(action, request)
+
+    def action_at(self, revision: int, request: Request) -> None:
+        """List the other paths that the action which changed a part of a file has changed."""
+        for action in actions_on(self._timeline, request.paths):
+            if any(each.revision.number == revision for each in action.changes):
+                self._other_paths(action, request)
+
+    def _other_paths(self, action: Action, request: Request) -> None:
+        timeline = self._timeline
         number = action.changes[0].action
         included = set(timeline.below(self._with_moved_guests(request)))
         others = []
@@ -125,13 +134,15 @@ class Report:
             ):
                 others.append(path)
                 first = min(first, own[0].revision)
-        if not {*others}.isdisjoint(LOGIN_SECRETS):  # they may follow their logins
+        if any(path.startswith(b"priv/") for path in others):  # secrets may follow their entries
             written = {each.path for each in plan_undo(self._facts, request).changes}
             others = [path for path in others if path not in written]
         if others:
             echo(f"It also changed {_abbreviate_paths(others)}.")
             paths = [*request.paths, *others] if len(others) <= SHOWN_MAX else [b""]
-            goals = timeline.goals(paths, BeforeRevision(first.number))
+            goals = timeline.goals(
+                {*paths} - self._facts.parts.keys(), BeforeRevision(first.number)
+            )
             if all(change.action == number for goal in goals for change in goal.undone):
                 whole = self._commands.rollback(first, replace(request, paths=paths))
                 offer("to undo the whole action", whole)

@@ -81,7 +81,8 @@ class OtherFiles:
             for name in entries_of(unit.path, unit.wanted)
         )
         returning = [x for x in returning if x.name not in self._entries(x.path)]
-        secrets = [*self._secrets_of_logins(returning), *self._keys_of(returning)]
+        named = () if self._selection.keys else sorted(self._selection.entries)
+        secrets = [*self._secrets_of_logins(returning), *self._keys_of([*returning, *named])]
         return [*{unit.subject: unit for unit in (*units, *secrets)}.values()]
 
     def past(self, path: bytes) -> LastChange:
@@ -492,7 +493,7 @@ class OtherFiles:
                 yield unit
 
     def _keys_of(self, returning: list[EntryName]) -> Iterator[Unit]:
-        """Yield the missing secrets of returning storages, realms and notification targets."""
+        """Yield the missing secrets of returning or named storages, realms and targets."""
         for public, name in returning if not self._selection.is_everything else ():
             private = b"priv/" + public
             wanted = entries_of(private, self._backup.get(private, b"")).get(name)

@@ -41,6 +41,7 @@ from pmxcfs.core.terminal.output import printable
 from pmxcfs.tools import check as result_check
 from pmxcfs.tools.check import Context, Finding
 from pmxcfs.tools.check.comparison import Comparison
+from pmxcfs.tools.check.references import rules_without
 from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind, Reason
 from pmxcfs.tools.planner.plan import Files, is_restorable, members_of, node_of, places_of, unit_at
 from pmxcfs.tools.restore.proposals.evidence import LastChange
@@ -421,16 +422,13 @@ class Report:
                 yield Kind.EFFECT.of(path, Reason.HA_MAY_MIGRATE)
 
     def _rules_that_are_missing(self) -> Iterator[Decision]:
-        """Proxmox VE removes an HA resource from its rules when it deletes it."""
         if HA_RESOURCES not in self._written or HA_RULES in self._files.paths:
             return
         trees = self._comparison
         returning = trees.after.entries(HA_RESOURCES).keys() - trees.present.entries(HA_RESOURCES)
-        for name, text in trees.origin.entries(HA_RULES).items():
-            now = trees.after.entries(HA_RULES).get(name)
-            kept = guests_of(HA_RULES, name, now) if now else set()
-            if any(b"%d" % vmid in returning for vmid in guests_of(HA_RULES, name, text) - kept):
-                yield Kind.IMPOSSIBLE.of(EntryName(HA_RULES, name), Reason.RULE_MISSING)
+        texts = (each.get(HA_RULES, b"") for each in (self._backup, self._result))
+        for name in rules_without(returning, *texts):
+            yield Kind.IMPOSSIBLE.of(EntryName(HA_RULES, name), Reason.RULE_MISSING)
 
     def _belongings(self) -> Iterator[Decision]:
         """Yield what the restored guests and users had in files that were not selected."""

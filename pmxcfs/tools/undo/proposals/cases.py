@@ -39,7 +39,7 @@ from pmxcfs.tools.settling.understood import (
 )
 from pmxcfs.tools.timeline.recorded import ABSENT, DIRECTORY, ToRevision, Transition
 from pmxcfs.tools.undo.proposals.differences import Difference, Facts, GuestPast, Request
-from pmxcfs.tools.undo.proposals.logins import unknown_secrets
+from pmxcfs.tools.undo.proposals.secrets import unknown_secrets
 
 _NEED_FORCE: Final = (UndoReason.GUEST_IN_USE, UndoReason.LOGIN_INCOMPLETE, UndoReason.REMNANT)
 _OF_ENTRIES: Final = (

@@ -39,7 +39,7 @@ from pmxcfs.tools.undo.proposals import cases
 from pmxcfs.tools.undo.proposals.cases import as_fact, related_path
 from pmxcfs.tools.undo.proposals.check_input import DUPLICATES, Period
 from pmxcfs.tools.undo.proposals.differences import Difference, Facts, Request, find_differences
-from pmxcfs.tools.undo.proposals.logins import add_secrets
+from pmxcfs.tools.undo.proposals.secrets import add_secrets
 
 _Proposal = Proposal[FileChange]
 _Differences = Mapping[bytes, Difference]

@@ -430,3 +430,9 @@ def test_a_guest_that_is_cut_off_within_a_line_is_offered_its_last_revision():
     history = {100: past(VM, last)}
     _, plan = restored({VM: last[:-3]}, {VM: vm()}, "100", guests=history, volumes=[SECOND])
     assert advised(plan) == [f"undo --before 7 /etc/pve/{VM}"]
+
+
+def test_a_named_entry_gets_its_missing_password():
+    realm = {"domains.cfg": "ldap: corp\n\tserver1 x\n"}
+    files, _ = restored(realm, realm | {"priv/realm/corp.pw": "s"}, "domains.cfg:corp")
+    assert files["priv/realm/corp.pw"] == "s"

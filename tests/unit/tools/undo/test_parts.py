@@ -111,3 +111,38 @@ def test_the_pending_step_of_one_command_is_no_skipped_revision(node):
     since = saves(node, VM, b"memory: 1\n", b"memory: 1\n\n[PENDING]\nmemory: 2\n", b"memory: 2\n")
     status, said = node.run(f"undo --yes --only memory {since} 100")
     assert (status, printed_commands(said)) == (0, [])
+
+
+@pytest.mark.parametrize("is_named", [True, False])
+@pytest.mark.parametrize(
+    ("path", "entry", "private", "secret", "rest"),
+    [
+        (b"storage.cfg", b"pbs: a\n\tserver x\n", b"priv/storage/a.pw", b"s\n", None),
+        (b"domains.cfg", b"ldap: a\n\tserver1 x\n", b"priv/realm/a.pw", b"s\n", None),
+        (b"notifications.cfg", b"smtp: a\n\tserver x\n", b"priv/notifications.cfg",
+         b"smtp: a\n\tpassword s\n", b""),
+    ],
+)  # fmt: skip
+def test_an_entry_returns_with_its_secret(node, path, entry, private, secret, rest, is_named):
+    node.save(private, secret)
+    saves(node, path, entry)
+    node.do(Delete(private)) if rest is None else node.save(private, rest)
+    saves(node, path, b"")
+    status, said = node.run(f"undo --yes {path.decode()}{':a' * is_named}")
+    assert (status, printed_commands(said)) == (0, []), said
+    assert [node.files()[x].strip() for x in (path, private)] == [entry.strip(), secret.strip()]
+
+
+@pytest.mark.parametrize("name", ["ha/resources.cfg:vm:100", "ha/resources.cfg"])
+def test_an_ha_resource_without_its_rule_is_no_success(node, name):
+    rule, newer = b"node-affinity: r\n\tnodes a\n\tresources vm:100\n\n", b"x: y\n\tz 1\n\n"
+    node.save(VM, b"memory: 1\n")
+    node.save(b"ha/rules.cfg", rule)
+    saves(node, b"ha/resources.cfg", b"vm: 100\n\n")
+    node.save(b"ha/rules.cfg", b"")
+    saves(node, b"ha/resources.cfg", b"")
+    saves(node, b"ha/rules.cfg", newer)
+    status, said = node.run(f"undo --yes {name}")
+    assert (status, "It also changed ha/rules.cfg" in said) == (1, True), said
+    assert node.run(printed_commands(said)[-1])[0] == 0
+    assert {*node.files()[b"ha/rules.cfg"].split()} == {*(rule + newer).split()}
