@@ -1,7 +1,8 @@
 """Finds in the history when a VMID has passed to another guest, and what went with the old one."""
 
 import re
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from itertools import chain
 from typing import Final
 
 from pmxcfs.core.pve.entries import entries_of, guests_of, with_entries
@@ -49,27 +50,26 @@ def has_returned(timeline: Timeline, changes: Sequence[Transition], at: int, tex
 
 
 def purged_entries(
-    path: bytes, revision: bytes, earlier: Container[int], existing: Container[int]
+    path: bytes, revision: bytes, lost_at: int, removals: Mapping[int, int]
 ) -> set[bytes]:
-    """Return the entries that an empty file may have lost together with their guests.
+    """Return the entries of an empty file that are outdated, since their guests are gone.
 
-    A purge only removes the entries of guests. If the file had any other, it did not empty it.
+    Proxmox VE empties a file when it purges the guests of all entries, or deletes the only entry.
+    It does not update a deleted entry when it later purges a guest.
 
     Args:
         path: the file's path.
         revision: its last content.
-        earlier: the VMIDs that are known to have had a guest.
-        existing: those that have one after the plan.
+        lost_at: the revision that has emptied it.
+        removals: the revision that has removed each guest that does not return; 0 if unknown.
     """
     entries = entries_of(path, revision)
     named = {name: guests_of(path, name, text) for name, text in entries.items()}
+    if len(named) == 1 and any(removals.get(x, 0) > lost_at for x in chain(*named.values())):
+        return {*named}
     if not all(named.values()) or any(map(_ALL_GUESTS.search, entries.values())):
         return set()
-    return {
-        name
-        for name, vmids in named.items()
-        if any(x in earlier for x in vmids) and not any(x in existing for x in vmids)
-    }
+    return {name for name, vmids in named.items() if vmids <= removals.keys()}
 
 
 def without_earlier_guests(

@@ -187,12 +187,13 @@ def _records_of_subnets(scene: Scene, written: Files) -> Files:
 
 def _purged(scene: Scene, files: OtherFiles, existing: set[int]) -> Iterator[bytes | EntryName]:
     """Yield the lost units that may have been removed together with their guests."""
-    earlier = scene.backup_places.keys() | scene.observed.guests.keys()
+    removals = dict.fromkeys(scene.backup_places.keys() - existing, 0)
+    removals |= {x: past.changed for x, past in scene.observed.guests.items() if x not in existing}
     for path in files.paths:
-        if (owner := guest_owning(path)) in earlier and owner not in existing:
+        if guest_owning(path) in removals:
             yield path
         elif has_entries(path) and files.is_emptied(path):
-            names = purged_entries(path, files.newest(path), earlier, existing)
+            names = purged_entries(path, files.newest(path), files.past(path).changed, removals)
             yield from (EntryName(path, name) for name in names)
 
 

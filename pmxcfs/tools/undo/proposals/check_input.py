@@ -83,7 +83,9 @@ class Period:
         path, last = difference.path, self.last_revision(difference)
         if difference.present is ABSENT or difference.text.strip() or not has_entries(path):
             return last
-        purged = purged_entries(path, last, places_of(self._origin), places_of(after))
+        gone = places_of(self._origin).keys() - places_of(after).keys()
+        removals = {vmid: self._last_changes.get(vmid, 0) for vmid in gone}
+        purged = purged_entries(path, last, difference.goal.undone[-1].revision.number, removals)
         return with_entries(path, last, dict.fromkeys(purged))
 
     def _cut_off(self, difference: Difference) -> set[Asset]:
@@ -119,6 +121,12 @@ class Period:
                 created = last_creation(self._timeline, guest_changes(goal, self._timeline))
                 creations[guest.vmid] = max(created, creations.get(guest.vmid, 0))
         return {vmid: number for vmid, number in creations.items() if number}
+
+    @cached_property
+    def _last_changes(self) -> Mapping[int, int]:
+        """The last revision of each guest that has changed."""
+        numbers = sorted((goal.undone[-1].revision.number, goal.path) for goal in self._goals)
+        return {guest.vmid: number for number, path in numbers if (guest := parse_guest_path(path))}
 
     @cached_property
     def _returned(self) -> set[int]:

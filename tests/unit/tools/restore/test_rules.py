@@ -436,3 +436,14 @@ def test_a_named_entry_gets_its_missing_password():
     realm = {"domains.cfg": "ldap: corp\n\tserver1 x\n"}
     files, _ = restored(realm, realm | {"priv/realm/corp.pw": "s"}, "domains.cfg:corp")
     assert files["priv/realm/corp.pw"] == "s"
+
+
+@pytest.mark.parametrize(("removed_at", "returns"), [(3, True), (9, False)])
+def test_an_only_job_is_outdated_if_its_excluded_guest_was_destroyed_later(removed_at, returns):
+    job = "vzdump: a\n\tall 1\n\texclude 100\n"
+    history = {
+        "guests": {100: past(VM, vm(), changed=removed_at)},
+        "files": {b"jobs.cfg": past("jobs.cfg", job)},
+    }
+    files, _ = restored({"jobs.cfg": ""}, {VM: vm(), "jobs.cfg": job}, volumes=[], **history)
+    assert files["jobs.cfg"] == job * returns

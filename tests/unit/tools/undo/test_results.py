@@ -732,3 +732,12 @@ def test_an_undo_that_leaves_its_file_damaged_is_no_success_and_names_the_repair
     assert "guest 100 cannot start" in said
     assert node.run(printed_commands(said)[0])[0] == 0
     assert node.files()[VM] == guest()
+
+
+def test_a_deleted_job_does_not_return_excluding_a_guest_that_was_destroyed_since(node):
+    by_proxmox(node, guest())
+    node.save(b"jobs.cfg", b"vzdump: a\n\tall 1\n\texclude 100\n")
+    moment = node.pause()
+    node.save(b"jobs.cfg", b"")
+    by_proxmox(node, None)
+    assert "a in jobs.cfg (guest 100)" in refused(node, f"--since @{moment / 1000}")
