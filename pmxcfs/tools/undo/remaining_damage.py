@@ -67,13 +67,15 @@ def report_missing_companions(
         return is_incomplete
     timeline, later = facts.timeline, _afterwards(plan, facts)
     removals = removals_of(change, find_differences(facts, request)[HA_RESOURCES], timeline)
+    is_requested = request.covers(HA_RULES) and HA_RULES not in facts.parts
+    goals = timeline.goals([HA_RULES], request.target) if is_requested else []
+    undone = {each for goal in goals for each in goal.undone}
     resources = defaultdict(set)
     for name, removal in removals.items():
         of_rules = first_change_since(removal, HA_RULES, timeline)
-        if of_rules and of_rules.action == removal.action:
+        if of_rules and of_rules.action == removal.action and of_rules not in undone:
             resources[of_rules].add(name)
-    is_undone = request.covers(HA_RULES) and HA_RULES not in facts.parts
-    for of_rules, names in () if is_undone else resources.items():
+    for of_rules, names in resources.items():
         old = timeline.text_of(of_rules.before)
         if rules := rules_without(names, old, later.text_at(HA_RULES)):
             is_incomplete = True

@@ -15,7 +15,7 @@ from pmxcfs.core.pve.key_changes import ITSELF
 from pmxcfs.core.pve.needs import USERS
 from pmxcfs.core.terminal.output import printable, shows_secrets
 from pmxcfs.core.tree.guests import parse_guest_path
-from pmxcfs.tools.change_summary import key_changes, phrases_of
+from pmxcfs.tools.change_summary import CONTENT, key_changes, phrases_of
 from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind, Reason, Subject
 from pmxcfs.tools.planner.plan import DIRECTORY, FileChange, Plan, node_of, units_changed_by
 from pmxcfs.tools.wording import text
@@ -207,7 +207,6 @@ def _phrases(unit: _Unit, change: FileChange, *, is_detailed: bool) -> tuple[str
         path, before, after = _reduced(path, before, after)
     keys = _changed_keys(path, before, after, name, shows_secrets.get())
     if not (before and after):
-        keys = tuple(each.replace("content changed", "content hidden") for each in keys)
         keys = tuple(each.replace(" (none) -> ", " ").removesuffix(" -> (none)") for each in keys)
     phrases += (each for each in keys if each not in ("added", "removed"))
     return tuple(phrases) if phrases or not (before and after) else ("order or spacing",)
@@ -237,6 +236,8 @@ def _changed_keys(
     path: bytes, before: bytes, after: bytes, entry: bytes, _shows_secrets: bool
 ) -> tuple[str, ...]:
     changes = key_changes(path, before or None, after or None)
+    if [each.key for each in changes] == [CONTENT] and not (before and after):
+        return ("content hidden",)
     own = entry.decode(errors="backslashreplace")
     if own and path == USERS:  # a member's line also names its pool or group, which has its own row
         changes = [each for each in changes if each.entry == own or each.key != ITSELF]

@@ -1,9 +1,11 @@
 """``undo --only`` and ``undo FILE:ENTRY`` revert a part of a file, and keep the later changes."""
 
 import re
+from hashlib import sha256
 
 import pytest
 
+from pmxcfs.core.history.db_reader import History
 from pmxcfs.core.tree.operations import Delete, Rename
 from tests.support.scenes.history import ANN, BOB, printed_commands
 
@@ -146,3 +148,25 @@ def test_an_ha_resource_without_its_rule_is_no_success(node, name):
     assert (status, "It also changed ha/rules.cfg" in said) == (1, True), said
     assert node.run(printed_commands(said)[-1])[0] == 0
     assert {*node.files()[b"ha/rules.cfg"].split()} == {*(rule + newer).split()}
+
+
+def test_a_directory_does_not_hide_a_rule_that_went_just_before_the_target(node):
+    node.save(VM, b"memory: 1\n")
+    node.save(b"ha/rules.cfg", b"node-affinity: r\n\tnodes a\n\tresources vm:100\n\n")
+    saves(node, b"ha/resources.cfg", b"vm: 100\n\n")
+    node.save(b"ha/rules.cfg", b"")
+    saves(node, b"ha/resources.cfg", b"")
+    last = node.revisions(b"ha/resources.cfg")[-1].number
+    status, said = node.run(f"undo --yes --before {last} ha")
+    assert (status, "but not the rules that it had" in said) == (1, True), said
+
+
+def test_an_entry_whose_secret_is_no_longer_kept_is_no_success(node, monkeypatch):
+    node.save(b"priv/realm/a.pw", b"s\n")
+    saves(node, b"domains.cfg", b"ldap: a\n\tserver1 x\n")
+    node.do(Delete(b"priv/realm/a.pw"))
+    saves(node, b"domains.cfg", b"")
+    content, pruned = History.content, sha256(b"s\n").digest()
+    monkeypatch.setattr(History, "content", lambda x, y: None if y == pruned else content(x, y))
+    status, said = node.run("undo --yes domains.cfg:a")
+    assert (status, "has not kept: priv/realm/a.pw" in said) == (1, True), said
