@@ -13,11 +13,13 @@ class Volume(NamedTuple):
     Attributes:
         abilities: what the storage's definition allows for a disk, such as ``format qcow2`` or
             ``snapshot``. A backup does not store them.
+        is_unsupported: whether that definition does not allow the disk's format.
     """
 
     vmid: int | None
     size_bytes: int = 0
     abilities: frozenset[str] = frozenset()
+    is_unsupported: bool = False
 
 
 Listing = Mapping[str, Volume] | None
@@ -88,6 +90,7 @@ def _listing_of(volumes: Mapping[str, Mapping[str, Any]] | None) -> Listing:
             int(each["vmid"]) if each["vmid"] else None,
             int(each["size"] or 0),
             frozenset(each.get("abilities", ())),
+            bool(each.get("unsupported")),
         )
         for volume_id, each in volumes.items()
     }

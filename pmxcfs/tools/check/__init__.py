@@ -8,7 +8,7 @@ for "before". It objects if the plan causes one of these:
   storage does not confirm it. Or an enlarged disk gets its old size. Or a guest gets another
   parent snapshot or another identity, or shares an identity or a volume.
 - ``references``: a reference stops resolving, or would apply to another guest than it was made for.
-  Two storages use one pool or path, or HA rules conflict.
+  Two storages use one pool or path, HA rules conflict, or a secret returns without its owner.
 - ``sdn``: a subnet lacks its record in IPAM, or somebody has locked SDN.
 - ``planned_storages``: with its planned definition, a storage lacks a volume, or allows less.
 - ``locks``: the lock of a file is on another node, which cannot be reached.

@@ -63,6 +63,7 @@ class Finding(Enum):
     REFERENCE_BROKEN = "these would refer to something that is not available: {subjects}"
     MEANT_FOR_ANOTHER = "these were made for an earlier guest with that VMID: {subjects}"
     GUEST_IS_GONE = "the guest does not return, so a later one would inherit {subjects}"
+    OWNER_IS_GONE = "a secret only returns with its storage, realm or server: {subjects}"
     NEWER_GUEST_DROPPED = "{subject} would no longer include the newer guest {details}"
     DUPLICATE_STORAGE = (
         "{subject} would use the same pool or directory as the storage {other}, so each would "

@@ -8,7 +8,7 @@ Keys and the locks of tasks are checked too. No plan can break them unnoticed.
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping
 from dataclasses import dataclass, replace
 from enum import Enum, unique
 from functools import cache, cached_property
@@ -77,6 +77,9 @@ class Harm(Enum):
     COPY = "the configuration of {subject} is a copy of guest {other}'s, and lacks {details}"
     CANNOT_START = "{subject} cannot start: {details}"
     VOLUME_MISSING = "{subject} cannot start: its storage does not have {details}"
+    FORMAT_UNSUPPORTED = (
+        "the storage of {subject} lacks an option that allows the format of {details}"
+    )
     REFERENCE_BROKEN = "{subject} does not work: {details}"
     HA_WITHOUT_GUEST = (
         "the resource {subject} has no guest, which stops Proxmox's HA manager from recovering any "
@@ -91,7 +94,12 @@ class Harm(Enum):
     KEY_MISMATCH = "{subject} does not fit {other}"
 
 
-_ONE_OF_SEVERAL: Final = (Harm.CANNOT_START, Harm.REFERENCE_BROKEN, Harm.STALE_LOCK)
+_ONE_OF_SEVERAL: Final = (
+    Harm.CANNOT_START,
+    Harm.FORMAT_UNSUPPORTED,
+    Harm.REFERENCE_BROKEN,
+    Harm.STALE_LOCK,
+)
 """A unit can have these beside other damage, each with a repair of its own."""
 
 
@@ -175,7 +183,10 @@ class PresentTree:
     @cached_property
     def _damage(self) -> list[Damage]:
         return self._with_causes(
-            [*self._invalid(self.files)], *self._of_units({}), *self._of_keys()
+            [*self._invalid(self.files)],
+            *self._of_units({}),
+            *self._of_formats(self.files),
+            *self._of_keys(),
         )
 
     def _with_causes(self, invalid: list[Damage], *others: Damage) -> list[Damage]:
@@ -196,6 +207,7 @@ class PresentTree:
         own = {path: self.files[path] for path in paths if path in self.files}
         invalid = [*self._invalid(own)]
         found = [*self._of_units(others), *self._of_keys(paths), *self._of_dropped_storages(paths)]
+        found += self._of_formats(paths)
         if others and not {CLUSTER_FIREWALL, *DEFINED_IN.values()}.isdisjoint(paths):
             unasked = PresentTree(self.files, Evidence(Context(members=self._context.members)))
             found += (x for x in unasked._of_units(own) if self.path_of(x.unit) not in paths)
@@ -232,7 +244,7 @@ class PresentTree:
         else:
             others = {path: text for path, text in files.items() if path not in paths}
             remaining = [*tree._of_units(others), *tree._of_keys(paths)]
-            remaining += tree._of_dropped_storages(paths)
+            remaining += (*tree._of_dropped_storages(paths), *tree._of_formats(paths))
         new = (x for x in remaining if x.unit == cause and x.decision not in self._decisions)
         # What was unreadable or empty may have hidden other damage. A guest's disk hides none.
         is_worse = damage.harm in _OF_DISKS and any(new)
@@ -335,6 +347,22 @@ class PresentTree:
                 if any(each.dropped is Dropped.UNIT for each in errors):
                     lack = [f"Proxmox VE cannot parse storage {printable(name)}"]
                     yield Damage.of(vmid, Harm.CANNOT_START, lack, (EntryName(STORAGES, name),))
+
+    def _of_formats(self, paths: Container[bytes]) -> Iterator[Damage]:
+        """A storage's definition may be older than its disks. Only qcow2 can need an option."""
+        entries = self._tree.entries(STORAGES)
+        for vmid, path in self._guests.items():
+            if (STORAGES not in paths and path not in paths) or b".qcow2" not in self.files[path]:
+                continue
+            node = node_of(path)
+            for volume in self._attached(vmid):
+                name = storage_of(volume)
+                if name in entries and self._context.inventory.volume(node, volume).is_unsupported:
+                    # That answer may be for another version of the definition.
+                    confirmed = self._evidence.inventory_of(entries[name]).volume(node, volume)
+                    if confirmed.is_unsupported:
+                        cause = EntryName(STORAGES, name)
+                        yield Damage.of(vmid, Harm.FORMAT_UNSUPPORTED, [volume], (cause,))
 
     # What the result check says
 

@@ -16,7 +16,10 @@ from pmxcfs.core.pve.files import (
     STORAGES,
     TABLE,
     WIREGUARD_KEYS,
+    Role,
     guest_owning,
+    kind_of,
+    owner_of,
 )
 from pmxcfs.core.pve.guests import differ_only_plainly
 from pmxcfs.core.pve.needs import (
@@ -70,6 +73,7 @@ def check_references(trees: Comparison) -> Iterator[Decision]:
     for (subject, reason), dependants in deprived.items():
         yield Kind.WARNING.of(subject, reason, dict.fromkeys(dependants))
     yield from _files_of_other_guests(trees)
+    yield from _secrets_without_owner(trees)
     yield from _dropped_later_guests(trees)
     if STORAGES in trees.paths:
         yield from _duplicate_storages(trees)
@@ -184,6 +188,23 @@ def _files_of_other_guests(trees: Comparison) -> Iterator[Decision]:
             yield Kind.WARNING.of(path, Finding.GUEST_IS_GONE)
         elif trees.is_later_guest(vmid) and trees.after.files[path] != trees.before.files.get(path):
             yield Kind.WARNING.of(path, Finding.MEANT_FOR_ANOTHER, [f"guest {vmid}"])
+
+
+def _secrets_without_owner(trees: Comparison) -> Iterator[Decision]:
+    """Proxmox VE deletes a secret with its entry. A later entry of that name would inherit it."""
+    returning = (trees.paths & trees.after.files.keys()) - trees.present.files.keys()
+    for path in sorted(returning) if not trees.context.is_newer else ():
+        owner = defining_entry(path)
+        is_gone = owner and owner.name not in trees.after.entries(owner.path)
+        if owner and is_gone and owner.name in trees.origin.entries(owner.path):
+            yield Kind.WARNING.of(path, Finding.OWNER_IS_GONE)
+
+
+def defining_entry(secret: bytes) -> EntryName | None:
+    """Return the storage, realm or metric server to which a private file belongs."""
+    what, name = owner_of(secret) or ("", b"")
+    is_owned = what in DEFINED_IN and kind_of(secret).role is Role.SECRET
+    return EntryName(DEFINED_IN[what], name) if is_owned else None
 
 
 def _deprived_firewalls(trees: Comparison) -> Iterator[Decision]:

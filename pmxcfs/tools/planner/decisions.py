@@ -208,7 +208,8 @@ class Reason(Enum):
     IS_DIRECTORY = "{subject} is a directory now: move it away"
     WRITTEN_BY_SERVICE = "{subject} is never restored, since its own service writes it"
     SENSITIVE = (
-        "logins, permissions, keys and unknown files only go back if you name them: {subjects}"
+        "logins, realms, permissions, keys and unknown files only go back if you name them: "
+        "{subjects}"
     )
     ACCESS_UNKNOWN = (
         "lost without a history, so the backup's version would bring back whatever was revoked "

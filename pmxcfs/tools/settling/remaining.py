@@ -42,7 +42,10 @@ class Result:
         self._tries_left = max(FILES_MAX // (len(files) + 1), EARLIER_MAX)
         self._repairs: dict[tuple[object, ...], Repair | None] = {}
         self._found: list[Damage] = []
-        self.tree = PresentTree(files, Evidence(self._context, context.public_key))
+        evidence = Evidence(self._context, context.public_key)
+        if context.inventory_of:
+            evidence = replace(evidence, inventory_of=context.inventory_of)
+        self.tree = PresentTree(files, evidence)
 
     def damage_of(
         self,

@@ -45,13 +45,19 @@ sub make_tree_read_only {
 
 # --- Volumes ---
 
+# Returns whether a storage's definition allows a disk's format, or undef if the plugin does not say.
+sub allows_format {
+    my ($plugin, $name, $storage, $image) = @_;
+    return scalar eval { $image->{format} && !!$plugin->get_formats($storage, $name)->{valid}{ $image->{format} } };
+}
+
 # Returns what a storage's definition allows for a disk. An older or foreign plugin may lack a method.
 sub abilities_of {
     my ($plugin, $name, $storage, $image) = @_;
     my ($volume, $format) = ($image->{volid} =~ s/^[^:]*://r, $image->{format} // '');
     my @abilities = grep { eval { $plugin->volume_has_feature($storage, $_, $name, $volume, undef, 0, {}) } }
         qw(clone copy replicate snapshot template);
-    push @abilities, "format $format" if eval { $plugin->get_formats($storage, $name)->{valid}{$format} };
+    push @abilities, "format $format" if allows_format($plugin, $name, $storage, $image);
     my $method = eval { $plugin->volume_qemu_snapshot_method($name, $storage, $volume) };
     push @abilities, "snapshot method $method" if $method;
     return \@abilities;
@@ -75,7 +81,11 @@ sub list_storage {
 
     return if !@images && ($has_warned || may_be_unmounted($name, $storage));
     my %volumes = map { $_->{volid} => { vmid => $_->{vmid}, size => $_->{size} } } @others, @images;
-    $volumes{ $_->{volid} }{abilities} = abilities_of($plugin, $name, $storage, $_) for @images;
+    for my $image (@images) {
+        my $volume = $volumes{ $image->{volid} };
+        $volume->{abilities} = abilities_of($plugin, $name, $storage, $image);
+        $volume->{unsupported} = 1 if !(allows_format($plugin, $name, $storage, $image) // 1);
+    }
     return \%volumes;
 }
 

@@ -78,7 +78,7 @@ class TreeCheck:
         if not self.warnings:
             kinds.add(Harm.INVALID)
         if self._unlisted:
-            kinds |= {Harm.VOLUME_MISSING, Harm.FRAGMENT, Harm.COPY}
+            kinds |= {Harm.VOLUME_MISSING, Harm.FORMAT_UNSUPPORTED, Harm.FRAGMENT, Harm.COPY}
         if self._stale is None:
             kinds.add(Harm.STALE_LOCK)
         return kinds

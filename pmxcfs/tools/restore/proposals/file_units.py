@@ -31,6 +31,7 @@ from pmxcfs.core.pve.needs import DEFINED_IN, USERS
 from pmxcfs.core.pve.sections import changed_settings, sections_of
 from pmxcfs.core.terminal.output import printable
 from pmxcfs.core.tree.paths import COROSYNC_CONF
+from pmxcfs.tools.check.references import defining_entry
 from pmxcfs.tools.planner.decisions import Decision, EntryName, Kind, Reason
 from pmxcfs.tools.planner.plan import is_restorable, node_of
 from pmxcfs.tools.restore.proposals.damage import Piece, pieces_of
@@ -131,10 +132,14 @@ class OtherFiles:
         return self._scene.is_lost(path) and (exists or self.past(path).was_emptied)
 
     def name_for(self, subject: EntryName | bytes) -> EntryName | bytes:
-        """Return what the operator names to get a unit. A missing secret returns with its login."""
+        """Return what the operator names to get a unit. A missing secret returns with its owner."""
         path = subject if isinstance(subject, bytes) else subject.path
         if kind_of(path).group and kind_of(path).role is Role.SETTING:
             return kind_of(path).group.encode()
+        owner = defining_entry(path)
+        if owner and owner.name not in self._entries(owner.path):
+            is_in_backup = owner.name in entries_of(owner.path, self._backup.get(owner.path, b""))
+            return owner if is_in_backup else subject
         if isinstance(subject, bytes) or subject.path not in LOGIN_SECRETS:
             return subject
         has_login = subject.name in entries_of(USERS, self._backup.get(USERS, b""))

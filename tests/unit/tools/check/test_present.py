@@ -220,3 +220,21 @@ def test_a_storage_is_only_pointed_back_if_its_volumes_are_there(is_there):
 def test_volumes_are_abandoned_if_no_guest_has_their_vmid_or_names_them():
     assert tree_with({}).abandoned_volumes() == {999: {"thin:vm-999-disk-0"}}
     assert tree_with({VM: vm(100, "scsi1: thin:vm-999-disk-0\n")}).abandoned_volumes() == {}
+
+
+def test_a_storage_that_does_not_allow_a_disk_is_repaired_by_a_version_that_does():
+    disk = "thin:vm-100-disk-1.qcow2"
+
+    def volumes_for(entry):
+        return VOLUMES | {disk: Volume(100, is_unsupported=b"volume-chain" not in entry)}
+
+    def inventory_of(entry):
+        return Inventory(lambda _node, _storage: volumes_for(entry))
+
+    changes = {VM: vm(100, f"scsi1: {disk}\n")}
+    tree = tree_with(changes, volumes_for(b""), inventory_of=inventory_of)
+    assert found(tree) == {("100", "FORMAT_UNSUPPORTED", "storage.cfg:thin")}
+    [damage] = tree.damage_in({b"storage.cfg"})
+    for option, repairs in (("snapshot-as-volume-chain", True), ("saferemove", False)):
+        entry = f"{THIN}\t{option} 1\n".encode()
+        assert tree.is_repaired_by(damage, damage.causes[0], b"storage.cfg", entry) == repairs

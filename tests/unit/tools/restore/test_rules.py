@@ -447,3 +447,11 @@ def test_an_only_job_is_outdated_if_its_excluded_guest_was_destroyed_later(remov
     }
     files, _ = restored({"jobs.cfg": ""}, {VM: vm(), "jobs.cfg": job}, volumes=[], **history)
     assert files["jobs.cfg"] == job * returns
+
+
+def test_a_rollback_leaves_the_password_of_a_realm_that_stays_deleted():
+    present = {"domains.cfg": "pam: pam\n"}
+    backup = {"domains.cfg": "pam: pam\n\nldap: corp\n\tserver1 x\n", "priv/realm/corp.pw": "s"}
+    files, plan = restored(present, backup)
+    assert "priv/realm/corp.pw" not in files
+    assert advised(plan) == ["restore B domains.cfg:corp"]
