@@ -261,6 +261,9 @@ class Reason(Enum):
         "which node has the newest data of the replicated {subjects}. Before you start or "
         "replicate a guest, compare zfs list -t snapshot -o name,creation,written on its nodes"
     )
+    PERMISSION_MISSING = (
+        "the backup has more for a storage that returns. To get that too, name it: {subjects}"
+    )
     ALSO_HAD = "the backup has more for {subjects} in {path}"
     HA_ACTS = "HA is armed, and brings {subjects} to the state {state} at once"
     HA_MAY_MIGRATE = "HA is armed, and may migrate guests at once to follow {subjects}"

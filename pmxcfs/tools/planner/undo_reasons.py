@@ -123,6 +123,7 @@ class Remedy(Enum):
     INCLUDE = "to include {it}"
     RESTORE_INTACT = "to restore the last intact revision"
     REPAIR = "to repair it afterwards"
+    EDIT_RULES = "add it with 'ha-manager rules'. To see the old rules"
     FIND_REPAIR = "to look for a repair afterwards"
     RESTORE_NEAREST = "to restore the nearest known state (which may be only partly written)"
     RESTORE_ON_PRESENT_NODE = "to restore the guest's configuration on its current node"

@@ -1,11 +1,12 @@
 """Prints what is still damaged or incomplete in the files of an undo afterwards, and its repair."""
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from typer import echo
 
+from pmxcfs.core.pve.entries import entries_of, guests_of
 from pmxcfs.core.pve.files import HA_RESOURCES, HA_RULES
 from pmxcfs.tools.check.present import Damage, Unit
 from pmxcfs.tools.check.references import rules_without
@@ -51,9 +52,9 @@ def report_remaining_damage(
     for repair in dict.fromkeys(repair for _, repair in found):
         if repair and repair.version.before is not None:
             entries = [repair.cause.name] if isinstance(repair.cause, EntryName) else []
-            _offer_undo(repair.version.before, repair.version.path, entries, later, commands)
-        else:
-            offer(Remedy.FIND_REPAIR.value, "pmxcfs-ctl explain")
+            if _offer_undo(repair.version.before, {repair.version.path: entries}, later, commands):
+                continue
+        offer(Remedy.FIND_REPAIR.value, "pmxcfs-ctl explain")
     return bool(found)
 
 
@@ -81,8 +82,19 @@ def report_missing_companions(
             is_incomplete = True
             missing = (Kind.WARNING.of(EntryName(HA_RULES, x), Reason.RULE_MISSING) for x in rules)
             echo("\n".join(text_of(missing)))
-            _offer_undo(of_rules.revision.number, HA_RULES, rules, later, commands)
+            parts = {HA_RULES: rules}
+            if others := _missing_resources(rules, old, later.text_at(HA_RESOURCES)):
+                parts[HA_RESOURCES] = others
+            if not _offer_undo(of_rules.revision.number, parts, later, commands):
+                offer(Remedy.EDIT_RULES.value, "pmxcfs-ctl history ha/rules.cfg")
     return is_incomplete
+
+
+def _missing_resources(rules: Sequence[bytes], old: bytes, resources: bytes) -> list[bytes]:
+    """A rule only returns together with all its resources."""
+    texts = entries_of(HA_RULES, old)
+    needed = {b"%d" % vmid for name in rules for vmid in guests_of(HA_RULES, name, texts[name])}
+    return sorted(needed - entries_of(HA_RESOURCES, resources).keys())
 
 
 def _afterwards(plan: Plan, facts: Facts) -> Facts:
@@ -91,13 +103,12 @@ def _afterwards(plan: Plan, facts: Facts) -> Facts:
 
 
 def _offer_undo(
-    before: int, path: bytes, entries: Sequence[bytes], facts: Facts, commands: Commands
-) -> None:
-    """An undo of a whole file would revert more than these entries."""
-    facts = replace(facts, parts={path: Part(entries)} if entries else {})
-    request = Request(BeforeRevision(before), [path])
+    before: int, entries: Mapping[bytes, Sequence[bytes]], facts: Facts, commands: Commands
+) -> bool:
+    """Print the undo of these entries of each file, or else of the whole file, if that works."""
+    facts = replace(facts, parts={path: Part(own) for path, own in entries.items() if own})
+    request = Request(BeforeRevision(before), sorted(entries))
     plan = plan_undo(facts, request)
-    if plan.changes and not plan.failures:
+    if works := bool(plan.changes) and not plan.failures:
         offer(Remedy.REPAIR.value, commands.with_facts(facts).undo(request))
-    else:
-        offer(Remedy.FIND_REPAIR.value, "pmxcfs-ctl explain")
+    return works

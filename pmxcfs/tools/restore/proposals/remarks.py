@@ -35,7 +35,7 @@ from pmxcfs.core.pve.guests import (
     lock_of,
     without_backup_lock,
 )
-from pmxcfs.core.pve.needs import USERS
+from pmxcfs.core.pve.needs import STORAGE, USERS, objects_named_by
 from pmxcfs.core.pve.sections import by_name, sections_of
 from pmxcfs.core.terminal.output import printable
 from pmxcfs.tools import check as result_check
@@ -85,6 +85,7 @@ class Report:
             *self._entries_without_secret(),
             *self._effects_on_ha(),
             *self._belongings(),
+            *self._permissions_of_storages(),
             *self._rules_that_are_missing(),
         ]
         failures = {x.as_kind(Kind.EFFECT) for x in decisions if x.kind is Kind.IMPOSSIBLE}
@@ -261,6 +262,7 @@ class Report:
         """Yield the other entries that the command which damaged a restored one has changed."""
         scene = self._scene
         differing = {unit.subject for unit in units}
+        stated = differing | {each.subject for each in self._rules_that_are_missing()}
         hit = {x: self._hit_by_last_change(x, scene.present.files) for x in scene.observed.files}
         actions = {self._files.past(x).action for x in hit if hit[x] & differing}
         # Proxmox VE empties a file when it deletes the only entry.
@@ -269,7 +271,7 @@ class Report:
         for path, entries in hit.items() if not scene.selection.is_exact else ():
             is_selected = path in self._files.paths or path in LOGIN_SECRETS  # they follow a login
             in_backup = entries_of(path, self._backup.get(path, b"")) if is_selected else {}
-            lost = (entries & self._hit_by_last_change(path, self._result)) - differing
+            lost = (entries & self._hit_by_last_change(path, self._result)) - stated
             names = [printable(x.name) for x in lost if x.name not in in_backup]
             is_suspect = path in scene.selection.named and path not in self._written
             if names and (is_suspect or self._files.past(path).action in actions):
@@ -446,6 +448,18 @@ class Report:
             holder = name.split(b":")[2] if name.startswith(b"acl:") else b""
             if holder.partition(b"!")[0] in named and name not in present:
                 yield Kind.IMPOSSIBLE.of(EntryName(USERS, name), Reason.SENSITIVE)
+
+    def _permissions_of_storages(self) -> Iterator[Decision]:
+        """Proxmox VE deletes a storage's permissions with it."""
+        trees = self._comparison
+        returning = trees.after.entries(STORAGES).keys() - trees.present.entries(STORAGES)
+        if not returning or self._scene.selection.covers(USERS):
+            return
+        for name, text in trees.origin.entries(USERS).items():
+            objects = objects_named_by(USERS, name, text)
+            is_own = any(what == STORAGE and x in returning for what, x in objects)
+            if is_own and name not in trees.after.entries(USERS):
+                yield Kind.NOTE.of(EntryName(USERS, name), Reason.PERMISSION_MISSING)
 
 
 def _secrets_needed(path: bytes, name: bytes, text: bytes) -> Iterator[tuple[bytes, Reason]]:

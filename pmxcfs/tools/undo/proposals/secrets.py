@@ -44,7 +44,7 @@ def add_secrets(plan: Plan, differences: _Differences, facts: Facts) -> None:
                 content = with_entries(path, text, changes)
                 change = FileChange(path, facts.present.files.get(path), content)
                 _put(plan, change, owner, differences, is_first=bool(returning))
-        for path, removal in _missing_files(plan, owner.path, removals, facts):
+        for path, removal in _missing_files(plan, owner, difference, removals, facts):
             if (text_before := _text_at(removal, path, facts)) is None:
                 plan.decisions.append(Kind.WARNING.of(path, UndoReason.SECRET_NOT_KEPT))
             elif text_before:
@@ -52,15 +52,22 @@ def add_secrets(plan: Plan, differences: _Differences, facts: Facts) -> None:
 
 
 def _missing_files(
-    plan: Plan, public: bytes, removals: _Removals, facts: Facts
+    plan: Plan, owner: FileChange, difference: Difference, removals: _Removals, facts: Facts
 ) -> Iterator[tuple[bytes, Transition]]:
-    """Yield the private files of returning entries that the plan would leave missing."""
+    """Yield the private files that went when an entry was removed or edited, with that change."""
     planned = {each.path for each in plan.changes}
-    for path in facts.timeline.below([b"priv"]) if removals else ():
+    present, wanted = (entries_of(owner.path, each) for each in owner.texts)
+    edits = {each.action: each for each in reversed(difference.goal.undone)}
+    for path in facts.timeline.below([b"priv"]):
         what, name = owner_of(path) or (None, b"")
-        is_missing = path not in facts.present.files and path not in planned
-        if what == kind_of(public).defines and name in removals and is_missing:
+        if what != kind_of(owner.path).defines or path in facts.present.files or path in planned:
+            continue
+        if name in removals:
             yield path, removals[name]
+        elif name in wanted and wanted[name] != present.get(name):
+            action = facts.timeline.paths[path][-1].action
+            if action in edits:
+                yield path, edits[action]
 
 
 def _going(

@@ -455,3 +455,13 @@ def test_a_rollback_leaves_the_password_of_a_realm_that_stays_deleted():
     files, plan = restored(present, backup)
     assert "priv/realm/corp.pw" not in files
     assert advised(plan) == ["restore B domains.cfg:corp"]
+
+
+def test_the_plan_names_the_permissions_of_a_storage_that_returns():
+    users = "user:ann@pam:1:0::::::\n"
+    backup = {
+        "storage.cfg": "dir: old\n\tpath /old\n",
+        "user.cfg": f"{users}acl:1:/storage/old:ann@pam:PVEAuditor:\n",
+    }
+    _, plan = restored({"user.cfg": users}, backup, "storage.cfg:old")
+    assert (plan.failures, "acl:/storage/old" in said_by(plan)) == ([], True), said_by(plan)

@@ -170,3 +170,27 @@ def test_an_entry_whose_secret_is_no_longer_kept_is_no_success(node, monkeypatch
     monkeypatch.setattr(History, "content", lambda x, y: None if y == pruned else content(x, y))
     status, said = node.run("undo --yes domains.cfg:a")
     assert (status, "has not kept: priv/realm/a.pw" in said) == (1, True), said
+
+
+def test_the_undo_of_an_edit_brings_back_the_password_that_it_removed(node):
+    node.save(b"priv/realm/a.pw", b"s\n")
+    saves(node, b"domains.cfg", b"ldap: a\n\tserver1 x\n\tbind_dn y\n")
+    node.do(Delete(b"priv/realm/a.pw"))
+    saves(node, b"domains.cfg", b"ldap: a\n\tserver1 x\n")
+    status, said = node.run("undo --yes domains.cfg")
+    assert (status, node.files().get(b"priv/realm/a.pw")) == (0, b"s\n"), said
+
+
+def test_a_rule_is_offered_together_with_its_other_removed_resources(node):
+    rule = b"node-affinity: r\n\tnodes a\n\tresources vm:100,vm:101\n\n"
+    for vmid in (b"100", b"101"):
+        node.save(VM.replace(b"100", vmid), b"memory: 1\n")
+    node.save(b"ha/rules.cfg", rule)
+    saves(node, b"ha/resources.cfg", b"vm: 100\n\nvm: 101\n\n")
+    for rules, resources in ((rule.replace(b"vm:100,", b""), b"vm: 101\n\n"), (b"", b"")):
+        node.save(b"ha/rules.cfg", rules)
+        saves(node, b"ha/resources.cfg", resources)
+    status, said = node.run("undo --yes ha/resources.cfg:vm:100")
+    assert status == 1, said
+    assert node.run(printed_commands(said)[-1])[0] == 0
+    assert node.files()[b"ha/rules.cfg"].strip() == rule.strip()
