@@ -19,6 +19,7 @@ CONTENT = "cd /etc/pve; grep -r . --exclude='.*' | sort; ls priv/lock 2>/dev/nul
 BACK_UP = "hostname >/etc/hostname && pmxcfs-ctl backup . && mv pmxcfs-*.tar.gz backup.tar.gz"
 RESTORE = "pmxcfs-ctl restore --yes backup.tar.gz"
 WIPE = "systemctl stop pve-cluster corosync; rm -rf /var/lib/pve-cluster/* /etc/corosync/*"
+REMOVE_RULES = "rm /etc/pve/ha/rules.cfg"  # it names a missing resource, which is damage
 RENAME = "move-node --rename --yes old node1"
 RUN_GUEST = (
     "mkdir -p /run/qemu-server; pid=/run/qemu-server/100.pid; : >$pid; "
@@ -43,7 +44,7 @@ def refusal(cook, node, command):
 
 
 def test_a_rename_is_undone_and_resumed_and_its_backup_restored_under_another_name(alone):
-    alone.run("node1", "rm /etc/pve/ha/rules.cfg")  # it names a missing resource, which is damage
+    alone.run("node1", REMOVE_RULES)
     before = alone.run("node1", CONTENT)
     alone.run("node1", f"pmxcfs-ctl {RENAME} --dry-run")
     assert alone.run("node1", CONTENT) == before
@@ -88,8 +89,8 @@ def test_a_host_without_a_cluster_is_renamed_as_the_manual_says(alone):
 @pytest.mark.tier("release")
 def test_the_restore_of_a_full_tree_needs_about_the_memory_that_the_manual_says(alone):
     alone.run("node1", "mkdir -p /etc/pve/nodes/node1; head -c 1M /dev/zero | tr '\\0' x >large")
-    alone.run("node1", "for name in $(seq 120); do cp large /etc/pve/$name; done")
-    alone.run("node1", BACK_UP)
+    alone.run("node1", "for name in $(seq 120); do dd if=large of=/etc/pve/$name bs=1M; done")
+    alone.run("node1", f"{REMOVE_RULES}; {BACK_UP}")
     peak = "import os, sys; _, status, usage = os.wait4(os.spawnvp(os.P_NOWAIT, sys.argv[1], "
     peak += "sys.argv[1:]), 0); print(usage.ru_maxrss // 1024); sys.exit(status != 0)"
     print(peak_mib := int(alone.run("node1", f"{PYTHON} -c '{peak}' {RESTORE}").split()[-1]))
@@ -112,7 +113,7 @@ def test_a_move_that_is_killed_at_any_step_is_finished_by_the_next(alone):
 @pytest.mark.tier("release")
 def test_a_restore_that_is_killed_at_any_step_is_finished_by_the_next(alone):
     alone.run("node1", "pmxcfs-ctl cluster create demo --address 10.97.0.1")
-    alone.run("node1", f"mkdir /etc/pve/nodes/node1; {BACK_UP}")
+    alone.run("node1", f"mkdir /etc/pve/nodes/node1; {REMOVE_RULES}; {BACK_UP}")
     for step in itertools.count(1):
         alone.run("node1", f"echo newer-{step} >/etc/pve/jobs.cfg")
         if alone.shell("node1", f"{KILLED} {step} restore --yes backup.tar.gz").exit_status == 0:

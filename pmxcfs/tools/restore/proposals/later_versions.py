@@ -108,13 +108,16 @@ def _intact(path: bytes, past: Sequence[_Replaced], latest: bytes | None) -> int
 def _may_be_intended(backup: Files, latest: Files, inventory: Inventory, harm: Decision) -> bool:
     """Proxmox VE itself leaves references behind. If they are damage, a later check reports it."""
     if harm.reason is Finding.ASSET_LOST and isinstance(harm.subject, int):
-        old = guest_of(backup[places_of(backup)[harm.subject]])
+        old_path = places_of(backup)[harm.subject]
+        old = guest_of(backup[old_path])
         path = places_of(latest).get(harm.subject)
         slots = {"unused"}
         if path:  # a disk that was switched to another one is not lost
             added = guest_of(latest[path]).assets - old.assets
             slots |= {each.slot for each in added if inventory.has(node_of(path), each.name)}
-        return {*harm.details} <= {each.name for each in old.assets if each.slot in slots}
+        # Proxmox VE detaches a volume without an owner, such as a LUN, by removing its line.
+        owned = {x for x in harm.details if inventory.volume(node_of(old_path), x).vmid}
+        return owned <= {each.name for each in old.assets if each.slot in slots}
     return harm.reason not in (Finding.REJECTED, Finding.MASKED)
 
 

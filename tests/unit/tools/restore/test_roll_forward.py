@@ -130,3 +130,10 @@ def test_a_disk_that_was_switched_to_another_one_is_rolled_forward():
     switched = vm(scsi0=copy).encode()
     files, plan = rolled(backup, (path, switched), volumes=[DISK, copy])
     assert (files[path], plan.failures) == (switched, [])
+
+
+def test_a_lun_that_was_detached_is_not_attached_again():
+    lun = "tank:0.0.1.scsi-36001"
+    backup = WITH_VM | {VM: vm(scsi3=lun).encode()}
+    files, plan = rolled(backup, (VM, WITH_VM[VM]), volumes=[DISK, lun])
+    assert (files, plan.failures) == (WITH_VM, [])
