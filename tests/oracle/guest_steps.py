@@ -249,11 +249,12 @@ def allocate(history, vmid=None):
     """Create a volume that no file names, as a failed move or `pvesm alloc` leaves it."""
     vmid = vmid or history.pick([*history.identities, "999"])
     storage = history.storage(is_vm=True)
-    is_file = _format(history, storage)
-    name = f"vm-{vmid}-disk-{20 + len(history.steps)}{'.qcow2' if is_file else ''}"
-    parameters = {"node": NODE, "storage": storage, "vmid": vmid, "filename": name, "size": "1M"}
+    is_file = "path" in history.storages()[storage]
     # With volume chains, LVM would default to qcow2, and change the name.
-    history.call("Storage::Content", "create", parameters | (is_file or {"format": "raw"}))
+    disk_format = _format(history, storage).get("format", "raw")
+    name = f"vm-{vmid}-disk-{20 + len(history.steps)}{f'.{disk_format}' if is_file else ''}"
+    parameters = {"node": NODE, "storage": storage, "vmid": vmid, "filename": name, "size": "1M"}
+    history.call("Storage::Content", "create", parameters | {"format": disk_format})
     return f"{storage}:{vmid}/{name}" if is_file else f"{storage}:{name}"
 
 
