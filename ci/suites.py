@@ -159,9 +159,10 @@ CI_STAGES = {
 
 CI_LANES = (
     ["tests", "lab", "package", "machines"],
-    ["bare", "e2e", "checks", "containers"],
+    ["bare", "e2e", "containers"],
+    ["checks"],
 )
-"""Two lanes keep two cores busy, since tests often wait for timeouts.
+"""Tests often wait for timeouts, so two cores need two lanes. The checks use the time that is left.
 
 "e2e" and "package" compile the daemon again unless "bare" has built it before.
 """

@@ -78,6 +78,7 @@ def restore(world, tree, selection, *, has_history):
     return tree, said, plan
 
 
+@pytest.mark.tier("ci")
 @EITHER
 def test_a_rollback_does_no_harm_and_only_succeeds_if_the_cluster_works(nodes):
     for seed, world in worlds(150, nodes):
@@ -114,6 +115,7 @@ def test_what_is_named_comes_back_and_nothing_else_changes(nodes):
     assert successes > 60
 
 
+@pytest.mark.tier("ci")
 def test_no_replication_runs_the_wrong_way_after_the_loss_of_all_files():
     for seed, world in worlds(100):
         if any(x.storage == "tank" and x.path not in world.backup for x in world.guests.values()):

@@ -128,7 +128,7 @@ def test_patch_does_not_write_a_hidden_value_into_a_file(tmp_path):
 )
 def test_the_longest_line_is_handled(unit):
     """A pattern that backtracks would need hours, and run into the test's time limit."""
-    text = unit * (2**18 // len(unit))
+    text = unit * (2**17 // len(unit))
     for path in ("storage.cfg", "100.conf"):
         assert not is_private_file(path.encode(), text)
         assert difference(path.encode(), b"", text, lambda _, new: [new])

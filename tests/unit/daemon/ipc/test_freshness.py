@@ -162,6 +162,7 @@ async def node(nursery, monkeypatch):
         yield node
 
 
+@pytest.mark.tier("ci")
 @pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "2"))))
 async def test_no_response_is_stale_after_random_changes(node, seed):
     chance = Random(seed)

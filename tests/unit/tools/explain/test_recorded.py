@@ -80,6 +80,7 @@ def test_an_emergency_gets_its_findings_and_a_healthy_node_none(name):
     assert {*codes} >= {*recording["codes"]}
 
 
+@pytest.mark.tier("ci")
 def test_any_mixture_of_two_emergencies_has_at_most_one_next_step():
     """``Advice`` itself refuses a harmful line, so this also shows that no rule builds one."""
     for one, other in combinations(FACTS.values(), 2):
