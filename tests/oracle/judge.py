@@ -297,9 +297,10 @@ class Case:
         return heads[0] in heads[1:] and left & known[1] <= found <= left.union(*known)
 
     def _has_only_gained_subnets_of_backup(self, unit):
-        states = (self.repaired, self.damaged, self.backup)
-        found, left, old = (facts.subnets_in(unit[0], x.units.get(unit, "")) for x in states)
-        return bool(found) and left <= found <= left | old
+        """A lost file first returns from the history, as it was before the accident."""
+        states = (self.repaired, self.backup, self.damaged, self.truth)
+        found, old, *bases = (facts.subnets_in(unit[0], x.units.get(unit, "")) for x in states)
+        return bool(found) and any(base <= found <= base | old for base in bases)
 
     def _unasked_reverts(self):
         for unit in self.written_units:
