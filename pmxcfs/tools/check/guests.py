@@ -54,7 +54,7 @@ class _Check:
     def findings(self, vmid: int) -> _Findings:
         """Compare a guest's file with the one that it replaces."""
         trees = self._trees
-        before, after = trees.before.guest(vmid), trees.after.guest(vmid)
+        before, after = self._without_cut_line(vmid), trees.after.guest(vmid)
         has_other_identity = is_same_guest(before, after) is False and not self._is_newer
         dropped = guest_of(before).assets - guest_of(after).assets
         # A guest that keeps its VMID keeps its protection, even if another file is a copy of it.
@@ -98,6 +98,18 @@ class _Check:
                 break
         for (reason, other), marks in shared.items():
             yield Kind.WARNING.of(vmid, reason, marks, other=str(other))
+
+    def _without_cut_line(self, vmid: int) -> bytes:
+        """Half a line that the plan completes names no volume and no identity of its own."""
+        text = self._trees.before.guest(vmid)
+        whole, newline, cut = text.rpartition(b"\n")
+        planned = self._trees.after.guest(vmid).split(b"\n")
+        if not (whole and cut) or cut in planned or not any(x.startswith(cut) for x in planned):
+            return text
+        named = guest_of(text).volumes - guest_of(whole + newline).volumes
+        dropped = named - guest_of(self._trees.after.guest(vmid)).volumes
+        exists = any(self._exists(self._trees.before.places[vmid], each) for each in dropped)
+        return text if exists or dropped != named else whole + newline
 
     def _dropped(self, vmid: int, asset: Asset) -> _Findings:
         if asset.kind is not AssetKind.VOLUME:

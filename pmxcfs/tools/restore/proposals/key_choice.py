@@ -46,8 +46,12 @@ def keys_to_take(
     if checks_needs:
         needs = {x: needs_of_guest(path, with_keys_of(b"", in_backup, [x])) for x in keys}
         keys = {key for key in keys if all(map(tree.provides, needs[key]))}
+    result = with_keys_of(current, in_backup, keys)
+    cut = current.rpartition(b"\n")[2]
+    if cut and cut in {*result.split(b"\n")} - {*in_backup.split(b"\n")}:
+        return set()  # half a line would stay, and then look whole
     # A file without any volume may be all that is left of another guest.
-    return keys if guest_of(with_keys_of(current, in_backup, keys)).volumes else set()
+    return keys if guest_of(result).volumes else set()
 
 
 def _differing_keys(current: bytes, in_backup: bytes, place: Place) -> list[str]:
