@@ -342,19 +342,12 @@ class Case:
             if subject in victims and (subject, text) not in self.damaged.defects:
                 is_harm = text.startswith(("shares", "defines", "has"))
                 unit = ("guest", subject) if subject.isdigit() else (subject, "")
-                is_due = self._is_requested(unit) and not self._needs_lost_option(text)
-                kind = REMAINS if is_due else UNKNOWABLE
+                kind = REMAINS if self._is_requested(unit) else UNKNOWABLE
                 yield Finding(HARM if is_harm else kind, subject, text)
             elif subject in broken:  # a consequence of the damage, which has its own finding
                 yield Finding(UNKNOWABLE, subject, text)
             else:
                 yield Finding(HARM, subject, text)
-
-    def _needs_lost_option(self, defect):
-        """Whether a guest lacks an option of its storage that only the damaged storage.cfg had."""
-        storages = (unit for unit in self.damaged_units if unit[0] == "storage.cfg")
-        is_covered = self.has_history or all(map(self._backup_covers, storages))
-        return "its storage does not allow" in defect and not is_covered
 
     def _wrong_disks(self):
         for vmid in {name for path, name in self.written_units if path == "guest"}:
