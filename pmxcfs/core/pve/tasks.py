@@ -9,7 +9,8 @@ from typing import Final
 
 _TAKES_SNAPSHOT: Final = ("qmsnapshot", "vzsnapshot")
 _DELETES_SNAPSHOT: Final = ("qmdelsnapshot", "vzdelsnapshot")
-_CHANGES_DISK: Final = ("qmrollback", "vzrollback", "resize")
+ROLLS_BACK: Final = frozenset({"qmrollback", "vzrollback"})
+_CHANGES_DISK: Final = (*ROLLS_BACK, "resize")
 
 
 def unlisted_changes(tasks: Sequence[str], *, has_snapshots: bool) -> list[str]:

@@ -357,6 +357,10 @@ class Reason(Enum):
         "the backup has files whose place in /etc/pve is unknown. Restore such a file by itself: "
         "pmxcfs-ctl restore FILE WHAT"
     )
+    ROLLED_BACK_SINCE = (
+        "the disks were rolled back to a snapshot since the backup, so these only go back if you "
+        "name them: {subjects}"
+    )
     SNAPSHOTS_CHANGED = (
         "the task log shows that snapshots or sizes of disks have changed since the backup, and no "
         "newer version of the file is known: {subjects}"

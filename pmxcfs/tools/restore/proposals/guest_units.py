@@ -22,7 +22,7 @@ from pmxcfs.core.pve.guests import (
     without_backup_lock,
 )
 from pmxcfs.core.pve.succession import Succession
-from pmxcfs.core.pve.tasks import unlisted_changes
+from pmxcfs.core.pve.tasks import ROLLS_BACK, unlisted_changes
 from pmxcfs.core.terminal.output import printable
 from pmxcfs.tools.check.inventory import Inventory
 from pmxcfs.tools.planner.decisions import Decision, Kind, Reason
@@ -282,7 +282,8 @@ class Guests:
 
     def _objections_to_backup(self, vmid: int, inventory: Inventory) -> Iterator[Decision]:
         selection = self._scene.selection
-        if self._is_plain_change(vmid):
+        was_rolled_back = self._was_rolled_back(vmid)
+        if self._is_plain_change(vmid) and not was_rolled_back:
             return
         in_backup = guest_of(self.in_backup(vmid) or b"")
         if self.is_replaced(vmid):
@@ -303,6 +304,14 @@ class Guests:
             removed = self.removed_by_last_change(vmid, inventory)
             if removed := removed or self._newer_in_remnant(vmid, inventory):
                 yield Kind.IMPOSSIBLE.of(vmid, Reason.NEWER_PARTS_LOST, removed)
+            elif was_rolled_back and not self.is_named(vmid):
+                yield Kind.IMPOSSIBLE.of(vmid, Reason.ROLLED_BACK_SINCE)
+
+    def _was_rolled_back(self, vmid: int) -> bool:
+        """Its disks then have other content, which a VM learns from its new ``vmgenid``."""
+        texts = (each.previous for each in self._recorded(vmid).with_earlier)
+        has_task = not ROLLS_BACK.isdisjoint(self._observed.tasks.get(vmid, ()))
+        return has_task or any(lock_of(text) == "rollback" for text in texts)
 
     def _unrecorded_tasks(self, vmid: int) -> list[str]:
         """Return the tasks since the backup whose result no version of the guest's file shows."""

@@ -191,6 +191,8 @@ class _StepFinder:
             yield from self._undos(self._guests.past(vmid))
         if keys:
             yield Consent(keys=keys)
+        if Reason.ROLLED_BACK_SINCE in reasons:
+            yield Consent()
         if not self._scene.selection.is_exact:
             yield _EXACT
 

@@ -465,3 +465,15 @@ def test_the_plan_names_the_permissions_of_a_storage_that_returns():
     }
     _, plan = restored({"user.cfg": users}, backup, "storage.cfg:old")
     assert (plan.failures, "acl:/storage/old" in said_by(plan)) == ([], True), said_by(plan)
+
+
+@pytest.mark.parametrize(
+    "evidence",
+    [{"tasks": {100: ["qmrollback"]}}, {"guests": {100: past(VM, vm(lock="rollback", vmgenid=1))}}],
+    ids=["task", "history"],
+)
+def test_a_guest_that_was_rolled_back_to_a_snapshot_only_goes_back_by_name(evidence):
+    present, backup = {VM: vm(vmgenid=2)}, {VM: vm(vmgenid=1)}
+    files, plan = restored(present, backup, **evidence)
+    assert (files[VM], advised(plan)) == (present[VM], ["restore B 100"])
+    assert restored(present, backup, "100", **evidence)[0][VM] == backup[VM]
