@@ -282,7 +282,7 @@ class Guests:
 
     def _objections_to_backup(self, vmid: int, inventory: Inventory) -> Iterator[Decision]:
         selection = self._scene.selection
-        was_rolled_back = self._was_rolled_back(vmid)
+        was_rolled_back = self._was_rolled_back(vmid) and self.newest(vmid) != self.in_backup(vmid)
         if self._is_plain_change(vmid) and not was_rolled_back:
             return
         in_backup = guest_of(self.in_backup(vmid) or b"")

@@ -477,3 +477,9 @@ def test_a_guest_that_was_rolled_back_to_a_snapshot_only_goes_back_by_name(evide
     files, plan = restored(present, backup, **evidence)
     assert (files[VM], advised(plan)) == (present[VM], ["restore B 100"])
     assert restored(present, backup, "100", **evidence)[0][VM] == backup[VM]
+
+
+def test_a_lost_guest_returns_if_a_rollback_has_left_its_file_as_in_the_backup():
+    evidence = {"tasks": {100: ["qmrollback"]}, "guests": {100: past(VM, vm())}}
+    files, plan = restored({}, {VM: vm()}, **evidence)
+    assert (files.get(VM), plan.failures) == (vm(), [])
